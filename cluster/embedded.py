@@ -168,12 +168,12 @@ def join(
         if node is not None:
             io.env.call_soon(node.close)
 
-    home = IoService(io, lambda: Node.start(io.env, config, fatal), _end)
     try:
-        node = io.run(home.begin())
+        node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _end).begin())
         if patience_s:
             io.run(node.ready(patience_s))
-        return watched(Coordinator(NodeConnector(node, config), node_id=node_id, io=io, at_close=node.close), node.server.table.cluster_id)
+        coordinator = Coordinator(NodeConnector(node, config), node_id=node_id, io=io, at_close=node.close)
+        return watched(coordinator, node.server.table.cluster_id, node.net.boot_key)
     except BaseException:
         io.stop()
         raise
@@ -189,7 +189,8 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
     node = await Node.start(env, config, lambda why: stop.set())
     # It reports processes of this machine that die. Until then it has no connection.
     client = Dispatcher(env, NodeConnector(node, config), Hello("client", node.address, env.entropy(16)))
-    witness = Witness(env, client, None)
+    witness = Witness(env, client)
+    witness.register(node.net.boot_key)
     client.listeners = (witness,)
     try:
         waiting = asyncio.ensure_future(node.ready(float("inf")))
@@ -255,6 +256,9 @@ class LocalLog:
             "applied_index": self._index,
             "abreast": True,
         }
+
+    def node_ended(self, boot_key: bytes) -> None:
+        """There is no other node."""
 
     def change_members(self, add: bool, node_id: str, request: bytes, settled: Callable[[ChangeOutcome], None]) -> None:
         settled(_ALONE)

@@ -19,6 +19,7 @@ from tenure.cluster.client.arguments import Seconds, limit_s
 from tenure.cluster.client.client import TIMEOUT_S
 from tenure.cluster.client.connect import watched
 from tenure.cluster.client.results import report_blocked_loop
+from tenure.cluster.client.witness import Witness
 from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
 from tenure.cluster.errors import CoordinationError, Unavailable, UsageError
 from tenure.cluster.net.secrets import Secret
@@ -58,6 +59,7 @@ class SharedNode:
         self.endpoints = self._sockets.endpoints
         self._node: Node | None = None
         self._failure: CoordinationError | None = None
+        self._witness: Witness | None = None
         self._lock: LockedFile | None = None
         self._blocked_since: float | None = None
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -69,6 +71,12 @@ class SharedNode:
         if self._node is not None:
             return await self._node.open_client(hello)
         return await self._sockets.open(env, str(self._socket), hello)
+
+    def register_with(self, witness: Witness | None) -> None:
+        """Let the other processes report the end of the node, whenever this process runs it."""
+        self._witness = witness
+        if witness is not None and self._node is not None:
+            witness.register(self._node.net.boot_key)
 
     async def settle(self) -> None:
         """Wait until this process runs the node, or knows that another one does. Raises the error that keeps it from running it."""
@@ -150,6 +158,7 @@ class SharedNode:
             raise
         self._blocked_since = None
         self._node = node
+        self.register_with(self._witness)
         logger.info("shared_node.started node=%s socket=%s pid=%d", self._config.address, self._socket, process_id())
         self._settle()
         try:
@@ -260,11 +269,11 @@ def join_or_connect(
     async def take() -> SharedNode:
         return SharedNode(io.env, config, socket)
 
-    home = IoService(io, take, _end)
     try:
-        seat = io.run(home.begin())
+        seat = io.run(IoService(io, take, _end).begin())
         io.run(seat.settle())
         coordinator = watched(Coordinator(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close))
+        io.env.call_from_thread(seat.register_with, coordinator._client.witness)
         with contextlib.ExitStack() as undo:
             undo.callback(coordinator.close, limit=0)
             if patience_s:

@@ -58,13 +58,13 @@ class Client:
         self._process = process_id()
         self.timeout_s = timeout_s
         self.node_id = shown.encode("utf-8", "replace")[:NODE_ID_MAX_BYTES]
-        self._env = env
         self._id = env.entropy(16)
         self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         self.held = HeldLeases(self.dispatcher)
         self.sessions = Sessions(self.dispatcher, self.held, self.node_id)
         self.registrations = Registrations(self.dispatcher)
         self.dispatcher.listeners = (self.sessions, self.held, self.registrations)
+        self.witness = Witness(env, self.dispatcher)
         self.shutdown = shutdown(self.sessions, self.registrations, io, at_close)
         self.alive = self.shutdown.alive
 
@@ -73,10 +73,10 @@ class Client:
         if can_meet():
             # Also if nobody else is there yet: what this process starts before others come must carry the mark.
             own_mark()
-            witness = Witness(self._env, self.dispatcher, self._id)
-            self.dispatcher.listeners = (*self.dispatcher.listeners, witness)
+            self.witness.register(self._id)
+            self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
             if cluster_id:
-                self.dispatcher.post(witness.linked, cluster_id)
+                self.dispatcher.post(self.witness.linked, cluster_id)
 
     def end_when_forgotten(self) -> None:
         """End the client by itself once nobody has it any more, it holds nothing, and nothing is under way."""

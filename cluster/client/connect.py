@@ -54,11 +54,13 @@ class ContactRequest(VerbRequest):
             self._dispatcher.withdraw(self)
 
 
-def watched(coordinator: Coordinator, cluster_id: bytes = b"") -> Coordinator:
+def watched(coordinator: Coordinator, cluster_id: bytes = b"", boot_key: bytes = b"") -> Coordinator:
     """Let the processes of this machine notice at once when one of them dies. Call this before the first request.
 
-    ``cluster_id``: if it is known already. Otherwise this begins with the first connection.
+    ``cluster_id``: if it is known already. Otherwise this begins with the first connection. ``boot_key``: of a node in this process.
     """
+    if boot_key:
+        coordinator._client.witness.register(boot_key)
     coordinator._client.let_others_watch(cluster_id)
     return coordinator
 

@@ -1,4 +1,4 @@
-"""A dead process frees its names at once: another process of its machine tells the raft leader.
+"""A dead process frees its names at once: another process of its machine tells the raft leader. A dead raft leader is replaced as soon.
 
 ``docs/guarantees.md`` has the rule. The kernel's part is in ``cluster/platform/processes.py``.
 """
@@ -15,6 +15,7 @@ from tenure.cluster.client.request import Request
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.processes import Neighbours
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +43,19 @@ class ClientEndedRequest(Request):
             logger.warning("witness.refused client=%s answer=%s", self._client_id.hex(), reply[0])
 
 
+class NodeEndedRequest(Request):
+    """Reports to any node that the process of another node has ended."""
+
+    anywhere = True
+    background = True
+
+    def __init__(self, boot_key: bytes) -> None:
+        self._boot_key = boot_key
+
+    def operation(self, now: float) -> Sequence[Any]:
+        return (int(Op.NODE_ENDED), self._boot_key)
+
+
 class ClusterIdRequest(Request):
     """Asks for the cluster's id. A group that has just been formed has none yet."""
 
@@ -60,18 +74,20 @@ class ClusterIdRequest(Request):
 
 
 class Witness(LinkListener):
-    """Meets the other processes of this machine that use the same cluster, and reports those that die.
+    """Meets the other processes of this machine that use the same cluster, and reports those that die."""
 
-    Args:
-        client_id: what the others report when this process has died; None: it holds no leases.
-    """
-
-    def __init__(self, env: Env, dispatcher: Dispatcher, client_id: bytes | None) -> None:
+    def __init__(self, env: Env, dispatcher: Dispatcher) -> None:
         self._env = env
         self._dispatcher = dispatcher
-        self._client_id = client_id
+        self._own_ids: list[bytes] = []
         self._cluster_id = b""
         self._neighbours: Neighbours | None = None
+
+    def register(self, own_id: bytes) -> None:
+        """Let the others report this when this process has died: the id of a client, or the boot key of a node."""
+        self._own_ids.append(own_id)
+        if self._neighbours is not None:
+            self._neighbours.register(own_id)
 
     def linked(self, cluster_id: bytes) -> None:
         if not cluster_id and not self._cluster_id and self._dispatcher.link.leading:
@@ -81,8 +97,8 @@ class Witness(LinkListener):
         self.stopped()
         self._cluster_id = cluster_id
         self._neighbours = Neighbours(self._env, f"tenure-{cluster_id.hex()}", self._report)
-        if self._client_id is not None:
-            self._neighbours.register(self._client_id)
+        for own_id in self._own_ids:
+            self._neighbours.register(own_id)
 
     def _ask(self) -> None:
         if not self._cluster_id:
@@ -97,6 +113,10 @@ class Witness(LinkListener):
         if self._neighbours is not None:
             self._neighbours.forked()
 
-    def _report(self, clients: list[bytes]) -> None:
-        for client_id in clients:
-            self._dispatcher.submit_background(ClientEndedRequest(client_id), self._dispatcher.clock() + REPORT_S)
+    def _report(self, ids: list[bytes]) -> None:
+        now = self._dispatcher.clock()
+        for each in ids:
+            if each.startswith(BOOT_KEY_PREFIX):
+                self._dispatcher.submit_background(NodeEndedRequest(each), now + ANSWER_S)
+            else:
+                self._dispatcher.submit_background(ClientEndedRequest(each), now + REPORT_S)

@@ -14,7 +14,7 @@ import logging
 import struct
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.dialer import RETRY_MIN_S, Dialer
@@ -24,9 +24,10 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.stream import OpenSockets, Stream
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.ports import Env, Handle, Hello
+from tenure.cluster.platform.ports import Env, Handle, Hello, boot_of
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES, PEER_OUTPUT_BUFFER_MAX_BYTES
+from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX, ID_BYTES
 
 PING_INTERVAL_S: Final = 1.0
 PEER_UNHEARD_S: Final = 3.5
@@ -115,11 +116,6 @@ class PeerStream(Stream):
         self._on_ended(self, reason)
 
 
-def boot_of(hello: Hello) -> Any:
-    """Return what tells apart two processes with the same node id."""
-    return hello.info.get("boot")
-
-
 def refuse_second(own_id: str, other: Hello, live: PeerStream | None, now: float) -> Refused | None:
     """Return whether to refuse another connection of a peer while ``live`` exists.
 
@@ -128,7 +124,7 @@ def refuse_second(own_id: str, other: Hello, live: PeerStream | None, now: float
     """
     if live is None or live.reason is not None:
         return None
-    if boot_of(live.hello) != boot_of(other):
+    if live.hello.boot != other.boot:
         if now - live.heard_at < PEER_UNHEARD_S:
             return Refused("duplicate", f"another process is connected to {own_id} as node {other.node_id}")
     elif own_id < other.node_id and now - live.since < YOUNG_S:
@@ -169,7 +165,7 @@ class Mesh(FrameSink):
         self._secrets = secrets
         self._tls = tls
         self._hello = hello
-        self._boot = env.entropy(8)
+        self.boot_key = BOOT_KEY_PREFIX + env.entropy(ID_BYTES - len(BOOT_KEY_PREFIX))
         self._links: dict[str, _Link] = {}
         self._live: dict[str, PeerStream] = {}
         self._open_sockets = OpenSockets()
@@ -240,7 +236,7 @@ class Mesh(FrameSink):
     def own_hello(self) -> Hello:
         """Return this node's current hello, with a value that tells this process from an earlier one."""
         hello = self._hello()
-        return replace(hello, info={**hello.info, "boot": self._boot})
+        return replace(hello, info={**hello.info, "boot": boot_of(self.boot_key)})
 
     def _new_handshake(self, dialer: Dialer) -> HandshakeStream:
         secret, nonce = self._secrets.of_role("peer"), self._env.entropy(NONCE_BYTES)

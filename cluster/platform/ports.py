@@ -7,6 +7,7 @@ come through ``Env``, so that a simulation can run the same code.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
@@ -124,6 +125,16 @@ class Hello:
     incarnation: bytes
     cluster_id: bytes = b""
     info: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def boot(self) -> Any:
+        """What tells apart two processes with the same node id: see ``boot_of``."""
+        return self.info.get("boot")
+
+
+def boot_of(boot_key: bytes) -> bytes:
+    """Return what a node shows of its process's key. Only processes of its machine get the key, so only they can report its end."""
+    return hashlib.sha256(boot_key).digest()[:8]
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +259,9 @@ class ReplicatedLog(Protocol):
 
     def has_fresh_majority(self) -> bool:
         """Return whether a majority has answered a message that is younger than the shortest election timeout, less drift."""
+
+    def node_ended(self, boot_key: bytes) -> None:
+        """The node process with this key has ended. If it was the raft leader, the others elect a new one at once."""
 
     def change_members(self, add: bool, node_id: str, request: bytes, settled: Callable[[ChangeOutcome], None]) -> None:
         """Add or remove one member. ``settled`` is called once, possibly before this returns.

@@ -48,6 +48,7 @@ class Op(IntEnum):
     CLIENT_ENDED = 85
     RECORDS = 86
     RECORD_WATCH = 87
+    NODE_ENDED = 88
 
 
 class Status(IntEnum):

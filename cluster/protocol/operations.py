@@ -24,6 +24,8 @@ from tenure.cluster.protocol.limits import (
 
 UINT_MAX: Final = (1 << 64) - 1
 ID_BYTES: Final = 16
+BOOT_KEY_PREFIX: Final = b"raftnode"
+"""The key of a node's process begins with this, and so differs from the id of a client."""
 
 
 class Field(NamedTuple):
@@ -102,6 +104,7 @@ FIELDS: Final[dict[str, Field]] = {
     "extended": _FLAG,
     "backup_id": _PREFIX,
     "client_id": _ID,
+    "boot_key": _ID,
     "offset": _UINT,
     "member": Field("text", 0, NODE_ID_MAX_BYTES),
     "request": _ID,
@@ -153,6 +156,7 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.CLIENT_ENDED: "client_id",
         Op.RECORDS: "prefix after_key limit",
         Op.RECORD_WATCH: "watch_id prefix after_event",
+        Op.NODE_ENDED: "boot_key",
     }.items()
 }
 """By code: the names of the arguments. An operation travels as an array of its code and these."""

@@ -9,7 +9,7 @@ import itertools
 import logging
 from typing import Any, Final
 
-from tenure.cluster.platform.ports import Hello
+from tenure.cluster.platform.ports import Hello, boot_of
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.progress import Peer
@@ -45,6 +45,9 @@ class Elections:
         self._round = int(now * 1000)
         self._asked_round = -1
         self._grants: set[str] = set()
+        # The term and the process of the leader that this node heard last, and the last term whose leader is known to be dead.
+        self._followed: tuple[int, object] = (-1, None)
+        self._ended_term = -1
 
     def start(self) -> None:
         self.heard_at = self._clock()
@@ -85,6 +88,7 @@ class Elections:
             return
         logger.info("raft.follow node=%s leader=%s term=%d", self._runtime.node_id, leader.id, term)
         engine.role, engine.leader = FOLLOWER, leader.node
+        self._followed = (term, leader.hello and leader.hello.boot)
         # Answers to this node's own question are out of date.
         self._round += 1
         self._runtime.update_role()
@@ -99,7 +103,30 @@ class Elections:
         since = self._clock() - self._runtime.config.election_min_s
         if self._engine.role == LEADER:
             return self._members.majority_answered(since)
-        return self.heard_at > since or self._keeps_still()
+        return (self.heard_at > since and not self._leader_ended()) or self._keeps_still()
+
+    def _leader_ended(self) -> bool:
+        """A process that has ended relies on no promise, and no other process can lead in its term."""
+        return self._ended_term == self._engine.term
+
+    def node_ended(self, boot_key: bytes) -> None:
+        """See ``ports.ReplicatedLog``."""
+        term, boot = self._followed
+        if boot_of(boot_key) == boot:
+            self._end_term(term)
+
+    def on_leader_ended(self, peer: Peer, message: list[Any]) -> None:
+        self._end_term(message[1])
+
+    def _end_term(self, term: int) -> None:
+        if term != self._engine.term or self._ended_term == term or self._engine.role == LEADER:
+            return
+        self._ended_term = term
+        logger.info("raft.leader_ended node=%s term=%d", self._runtime.node_id, term)
+        # Every node passes the news on, so that it arrives before this node's request for votes.
+        for peer in self._members.voters:
+            self._runtime.send(peer.id, m.encode(m.LEADER_ENDED, term))
+        self.campaign()
 
     # hazard: stickiness
     def _keeps_still(self) -> bool:
@@ -119,7 +146,8 @@ class Elections:
         if self._engine.leader is peer.node and not self._runtime.stopped:
             config = self._runtime.config
             spread = (config.election_max_s - config.election_min_s) * QUICK_SPREAD * self._runtime.env.random.random()
-            soonest = max(self.heard_at + config.election_min_s, self._clock()) + spread
+            silence_s = 0.0 if self._leader_ended() else config.election_min_s
+            soonest = max(self.heard_at + silence_s, self._clock()) + spread
             self._engine.election_deadline = min(self._engine.election_deadline, soonest)
             self._runtime.arm_timer()
 

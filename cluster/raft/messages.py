@@ -36,6 +36,8 @@ PRE_GRANT: Final = 9
 """``[9, term, round]``: yes."""
 ADMIT: Final = 10
 """``[10, term, index]``: you are a member when you have everything up to ``index``, committed."""
+LEADER_ENDED: Final = 11
+"""``[11, term]``: the process that led in this term has ended."""
 
 FROM_LEADER: Final = frozenset({APPEND, PIECE})
 ANSWERS: Final = frozenset({ACK, PIECE_ACK})

@@ -90,18 +90,7 @@ class RaftNode:
         log.on_members, log.on_applied = self._members_applied, self._entries_applied
         self._follower.on_progress = self._membership.join_if_admitted
         self._leader.on_answer = self._follower_answered
-        self._handlers: dict[int, Callable[[Peer, list[Any]], None]] = {
-            m.APPEND: self._follower.on_append,
-            m.ACK: self._leader.on_ack,
-            m.PIECE: self._receiver.on_piece,
-            m.PIECE_ACK: self._sender.on_piece_ack,
-            m.REQUEST_VOTE: self._elections.on_request_vote,
-            m.VOTE: self._elections.on_vote,
-            m.TIMEOUT_NOW: self._elections.on_timeout_now,
-            m.PRE_VOTE: self._elections.on_pre_vote,
-            m.PRE_GRANT: self._elections.on_pre_grant,
-            m.ADMIT: self._membership.on_admit,
-        }
+        self._handlers = self._handlers_by_kind()
         self.replays = log.replays
         self.has_fresh_majority = self._leader.has_fresh_majority
         self.transfer_leadership = self._transfer.request
@@ -113,6 +102,21 @@ class RaftNode:
         self.on_members = members.on_change
         net.on_connected, net.on_disconnected = self._on_connected, self._on_disconnected
         self.propose, net.on_frame = self._entrances()
+
+    def _handlers_by_kind(self) -> dict[int, Callable[[Peer, list[Any]], None]]:
+        return {
+            m.APPEND: self._follower.on_append,
+            m.ACK: self._leader.on_ack,
+            m.PIECE: self._receiver.on_piece,
+            m.PIECE_ACK: self._sender.on_piece_ack,
+            m.REQUEST_VOTE: self._elections.on_request_vote,
+            m.VOTE: self._elections.on_vote,
+            m.TIMEOUT_NOW: self._elections.on_timeout_now,
+            m.PRE_VOTE: self._elections.on_pre_vote,
+            m.PRE_GRANT: self._elections.on_pre_grant,
+            m.ADMIT: self._membership.on_admit,
+            m.LEADER_ENDED: self._elections.on_leader_ended,
+        }
 
     def _entrances(self) -> tuple[Callable[[bytes], int | None], Callable[[str, bytes], None]]:
         """What takes commands and messages: the compiled form if there is one of just these functions."""
@@ -234,6 +238,9 @@ class RaftNode:
         self._membership.disconnected(peer)
         self._elections.disconnected(peer)
         self._changes.disconnected(peer)
+
+    def node_ended(self, boot_key: bytes) -> None:
+        self._runtime.guard(self._elections.node_ended, boot_key)
 
     # What one part's progress means for the others.
 

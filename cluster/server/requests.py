@@ -83,6 +83,9 @@ class RequestHandler:
             return replies.encode(Status.OK, context.status())
         if code == Op.BACKUP:
             return self._backup(client, rid, *arguments)
+        if code == Op.NODE_ENDED:
+            context.log.node_ended(*arguments)
+            return replies.OK
         serving = context.batcher.queue.epoch
         if not serving:
             return context.not_leader()

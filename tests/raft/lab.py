@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.ports import Hello, PeerNetwork
+from tenure.cluster.platform.ports import Hello, boot_of, PeerNetwork
 from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.messages import decode
@@ -107,6 +107,7 @@ class LabNode:
     def __init__(self, world: World, name: str, config: dict[str, Any]) -> None:
         self.world = world
         self.name = name
+        self.boot_key = name.encode()
         self.config = config
         self.told: tuple[str, ...] | None = None
         self.drive = SimDisk(random.Random(world.rng.random()))
@@ -124,6 +125,7 @@ class LabNode:
         return int(self.storage.journal[-1][1])
 
     def boot(self) -> None:
+        self.boot_key += b"+"
         """Start from what is on the drive."""
         world = self.world
         self.env = LabEnv(world, self.drive)
@@ -146,7 +148,7 @@ class LabNode:
 
     def hello(self) -> Hello:
         meta = self.storage.meta
-        return Hello("peer", self.name, meta.incarnation, meta.cluster_id, self.raft.hello_info())
+        return Hello("peer", self.name, meta.incarnation, meta.cluster_id, {**self.raft.hello_info(), "boot": boot_of(self.boot_key)})
 
 
 class World:

@@ -89,7 +89,9 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "closed connection taken for a death": (0, _RECORDED),
     "children of a dead process forgotten": (0, _COUNTS),
     "leases of the dead ended before their last requests": (0, _RECORDED),
-    "requests of the dead still served": (0, _RECORDED),
+    "requests of the dead still served": (2, _RECORDED),
+    "living node reported as dead": (0, _MEMORY),
+    "any node's end taken for the leader's": (0, _MEMORY),
     "what was given up is not abandoned": (0, r"Violation: '\w+' is not granted to anybody 10 s after all work ended"),
 }
 """The first seed, and the mutant's sign: type and text of what is raised there, from their begin on. Whatever else is raised shows that

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.client.witness import ClientEndedRequest
+from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.protocol.codes import Status
 from tests.sim.kinds import Work
@@ -18,6 +18,8 @@ from tests.sim.violation import Violation
 from tests.sim.worker import Worker
 
 if TYPE_CHECKING:
+    from tenure.cluster.node import Node
+    from tests.sim.node import SimNode
     from tests.sim.world import World
 
 NAMES = ("nightly", "report", "poll")
@@ -118,4 +120,28 @@ async def _report(worker: Worker, mortal: Mortal) -> None:
             worker.world.fail(Violation(f"the end of {mortal.name} was recorded, and it still holds {left}"))
 
 
-WORK: tuple[Work, ...] = (Work("outlive", 1.0, outlive),)
+def has_ended(node: SimNode, process: Node) -> bool:
+    """The rule: a node's process is reported only when it has ended."""
+    return node.node is not process
+
+
+async def watch_nodes(worker: Worker) -> None:
+    """Report the node processes that end within a while: at once, and again when others lead, or the same node does."""
+    world, dispatcher = worker.world, worker.coordinator._client.dispatcher
+    watched = {node: node.node for node in world.nodes if node.node is not None}
+
+    def report(boot_key: bytes) -> None:
+        world.counts["node deaths reported"] += 1
+        dispatcher.submit_background(NodeEndedRequest(boot_key), dispatcher.clock() + LEASE_S)
+
+    for _ in range(50):
+        await asyncio.sleep(0.03)
+        await worker.host.awake()
+        for node, process in list(watched.items()):
+            if has_ended(node, process):
+                del watched[node]
+                for delay_s in (0.0, *(worker.rng.expovariate(1 / 3.0) for _ in range(5))):
+                    dispatcher.call_later(delay_s, report, process.net.boot_key)
+
+
+WORK: tuple[Work, ...] = (Work("outlive", 1.0, outlive), Work("watch nodes", 0.5, watch_nodes))

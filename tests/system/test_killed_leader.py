@@ -1,0 +1,62 @@
+"""A killed raft leader is replaced long before the election timeout if another process of its machine sees its end."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tests.cli.support_cli import environ
+from tests.support_cluster import free_ports
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems leave it to time")
+
+# With election="region", nobody votes within a second of the leader's last message.
+SILENCE_S = 1.0
+PROGRAMS = {
+    "node": "main(['node', '--listen', own, '--peers', peers, '--election-timeout', '1', '--durability', 'process'])",
+    "join": "coordinator = tenure.join(own, peers, **options)",
+    "join_or_connect": "coordinator = tenure.join_or_connect(os.path.abspath(own[-5:]), own, peers, **options)",
+}
+PROGRAM = """
+import os, sys, tenure
+from tenure.cluster.__main__ import main
+own, peers = sys.argv[1:]
+options = dict(election="region", durability="process")
+{}
+print("ready", flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("kind", PROGRAMS)
+def test_the_others_vote_at_once(tmp_path: Path, kind: str) -> None:
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    with ExitStack() as stack:
+        nodes = {}
+        for address in addresses:
+            command = [sys.executable, "-c", PROGRAM.format(PROGRAMS[kind]), address, ",".join(addresses)]
+            node = subprocess.Popen(command, cwd=tmp_path, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            nodes[address] = stack.enter_context(node)
+            stack.callback(node.kill)
+        assert all(node.stdout and node.stdout.readline() for node in nodes.values())
+        coordinator = stack.enter_context(tenure.connect(addresses))
+        # Meanwhile all processes meet.
+        assert coordinator.acquire("job", lease_time=0.5)
+        first = coordinator.acquire("job", wait_time=10.0)
+        assert first is not None
+        leader = nodes[str(coordinator.status().leader)]
+        heard_after = time.monotonic()
+        first.release()
+        leader.kill()
+        leader.wait()
+        second = coordinator.acquire("job")
+        assert time.monotonic() - heard_after < SILENCE_S
+        assert second is not None
+        assert second.token > first.token
+        second.release()
