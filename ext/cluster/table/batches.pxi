@@ -2,7 +2,7 @@
 
 
 cdef enum:
-    READ_AHEAD = 8  # operations; a power of two
+    READ_AHEAD = 16  # operations; a power of two
 
 
 cdef struct Header:

@@ -20,9 +20,14 @@ cdef extern from *:
         unsigned __int128 product = (unsigned __int128)a * b;
         return (uint64_t)product ^ (uint64_t)(product >> 64);
     }
+    /* Without the empty instruction, GCC takes a function that only prefetches for one without effect, and drops its calls. */
+    static inline void prefetch(const void *at) {
+        __builtin_prefetch(at);
+        __asm__ volatile("");
+    }
     """
     uint64_t fold_product(uint64_t a, uint64_t b) noexcept nogil
-    void prefetch "__builtin_prefetch"(const void *at) noexcept nogil
+    void prefetch(const void *at) noexcept nogil
 
 
 cdef inline uint64_t word_at(const uint8_t *at) noexcept nogil:
@@ -123,12 +128,14 @@ cdef inline void index_prefetch(const Index *x, uint32_t hash) noexcept nogil:
 
 
 cdef inline uint32_t index_guess(const Index *x, uint32_t hash) noexcept nogil:
-    """The key's probable record, judged by a single slot; 0: no guess."""
+    """The key's probable record, judged by its hash alone; 0: no guess."""
     cdef const Slots *slots = slots_for(<Index *>x, hash)
     if slots.at == NULL:
         return 0
-    cdef const Slot *slot = &slots.at[home_of(slots, hash)]
-    return slot.ref if slot.hash == hash else 0
+    cdef uint32_t i = home_of(slots, hash)
+    while slots.at[i].ref and slots.at[i].hash != hash:
+        i = (i + 1) & slots.mask
+    return slots.at[i].ref
 
 
 cdef inline void put_slot(Slots *slots, uint32_t hash, uint32_t ref) noexcept nogil:
