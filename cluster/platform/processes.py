@@ -114,7 +114,10 @@ def _has_ended(process: int) -> bool:
     except ProcessLookupError:
         return True
     try:
-        return bool(select.select([life], [], [], 0)[0])
+        # Not ``select``, which refuses descriptors from 1,024 on.
+        poller = select.poll()
+        poller.register(life, select.POLLIN)
+        return bool(poller.poll(0))
     finally:
         os.close(life)
 

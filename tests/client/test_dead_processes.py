@@ -164,3 +164,10 @@ def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.M
         third.close()
 
     run(work)
+
+
+def test_a_process_with_more_than_a_thousand_open_files_sees_who_runs() -> None:
+    many = "import os\nfrom tenure.cluster.platform.sockets import allow_descriptors\nallow_descriptors(2000)\n"
+    many += "files = [os.dup(1) for _ in range(1100)]\n"
+    done = subprocess.run([sys.executable, "-c", many + FAMILY], env=environ(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.ports import Hello, boot_of, PeerNetwork
+from tenure.cluster.platform.ports import Hello, PeerNetwork, boot_of
 from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.messages import decode
