@@ -273,7 +273,7 @@ class AcquireRequest(Request):
             self._abandon()
             return
         spec, dispatcher = self.spec, self._dispatcher
-        if self.session is not None and any(grant.token < self.session.id for grant in granted):
+        if self.session is not None and any(token < self.session.id for token, *_ in granted):
             # Tokens and session ids come from one counter. So this lease was granted before the session was opened. It hangs on an earlier
             # session, which nobody renews any more.
             self._begin_anew()
@@ -281,12 +281,12 @@ class AcquireRequest(Request):
         leases = []
         stale = False
         late_s = dispatcher.clock() - base
-        for name, grant in zip(spec.names, granted, strict=True):
-            lease = LeaseState(self._held, name, self._acq_id, grant.token, grant.slot, spec.node_id, spec.lease_ms, spec.auto_extend)
-            lease.own_deadline = local_deadline(base, grant.remaining_ms)
-            if grant.revoked:
+        for name, (token, slot, remaining_ms, revoked) in zip(spec.names, granted, strict=True):
+            lease = LeaseState(self._held, name, self._acq_id, token, slot, spec.node_id, spec.lease_ms, spec.auto_extend)
+            lease.own_deadline = local_deadline(base, remaining_ms)
+            if revoked:
                 lease.end(LossReason.REVOKED)
-            stale = stale or late_s > STALE_SHARE * grant.remaining_ms / 1000
+            stale = stale or late_s > STALE_SHARE * remaining_ms / 1000
             leases.append(lease)
         self._leases = leases
         self._owed = self._missed()
@@ -336,12 +336,13 @@ class AcquireRequest(Request):
     def _hand_over(self) -> None:
         now = self._dispatcher.clock()
         # A lease's own deadline is nearly always enough. Its session may live longer.
-        if any(lease.own_deadline <= now and lease.deadline() <= now for lease in self._leases):
-            self.unknown = True
-            trouble = self._dispatcher.trouble_of(self)
-            self.fail(replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=True, undone=True))
-            self._dispatcher.run_or_post(self._abandon)
-            return
+        for lease in self._leases:
+            if lease.own_deadline <= now and lease.deadline() <= now:
+                self.unknown = True
+                trouble = self._dispatcher.trouble_of(self)
+                self.fail(replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=True, undone=True))
+                self._dispatcher.run_or_post(self._abandon)
+                return
         for lease in self._leases:
             self._held.add(lease, self.session, self._previous)
         self._deliver(self._leases)

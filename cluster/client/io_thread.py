@@ -21,7 +21,9 @@ T = TypeVar("T")
 
 JOIN_S: Final = 2.0
 
-_threads: WeakSet[threading.Thread] = WeakSet()
+
+class _Thread(threading.Thread):
+    """``on_io_thread`` knows I/O threads by this type."""
 
 
 class IoThread:
@@ -41,8 +43,7 @@ class IoThread:
         self._process = process_id()
         self.env = make_env(self._loop)
         self.at_end: Callable[[], Coroutine[Any, Any, None]] | None = None
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        _threads.add(self._thread)
+        self._thread = _Thread(target=self._run, name=name, daemon=True)
         try:
             self._thread.start()
         except BaseException:
@@ -148,7 +149,7 @@ def forget_exit(leaver: ExitHook) -> None:
 
 def on_io_thread() -> bool:
     """Whether the calling thread is an I/O thread, of any client."""
-    return threading.current_thread() in _threads
+    return type(threading.current_thread()) is _Thread
 
 
 def _leave_all() -> None:

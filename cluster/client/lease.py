@@ -141,7 +141,7 @@ class Handle:
     def _begin_release(self, outcome: Outcome, waiter: Waiter | None) -> str | None:
         """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
         state, client = self._state, self._client
-        outcome, until = Outcome(outcome), state.deadline()
+        outcome, until = outcome if type(outcome) is Outcome else Outcome(outcome), state.deadline()
         try:
             reason = state.give_back()
             if reason is None or client.dispatcher.stopped:

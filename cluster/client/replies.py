@@ -32,11 +32,8 @@ _REACHED_HINTS = {
 _INVALID_HINT = "the two sides may be of different versions"
 
 
-class Grant(NamedTuple):
-    token: int
-    slot: int
-    remaining_ms: int
-    revoked: bool
+Grant = tuple[int, int, int, bool]
+"""Token, slot, remaining milliseconds, and whether the lease is revoked."""
 
 
 class Trouble(NamedTuple):
@@ -72,7 +69,7 @@ def grants(reply: Reply, count: int, *, many: bool) -> list[Grant]:
     for row in rows:
         if type(row) is not list or len(row) < 4:
             raise ValueError("not a grant")
-        found.append(Grant(_whole(row[0]), _whole(row[1]), _whole(row[2]), bool(row[3])))
+        found.append((_whole(row[0]), _whole(row[1]), _whole(row[2]), bool(row[3])))
     return found
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 
-from tenure.cluster._codec import encode
+from tenure.cluster._codec import decode, encode
 from tenure.cluster._wire import check_value
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES
 
@@ -37,6 +37,8 @@ def unpack(data: bytes) -> Any:
         ValueError: the bytes are not one whole value, use an extension type, a map key that is neither str nor bytes, or invalid UTF-8,
             are nested too deeply, or are more than ``PEER_FRAME_MAX_BYTES``. No other exception is raised.
     """
+    if (value := decode(data)) is not None:
+        return value
     if len(data) > PEER_FRAME_MAX_BYTES:
         raise ValueError(f"{len(data)} bytes are more than the limit of {PEER_FRAME_MAX_BYTES}")
     # msgpack allocates memory for all elements that an array announces, at every level, and some versions never free it.

@@ -1,11 +1,11 @@
 # cython: autotestdict=False
-"""Encodes small messages of the usual types, nine times as quickly as msgpack, to the same bytes. ``protocol/codec.py`` uses it."""
+"""Encodes and decodes small messages of the usual types, as msgpack does but more quickly. ``protocol/codec.py`` uses it."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
-from cluster._cursor cimport write_big, write_uint
+from cluster._cursor cimport Cursor, read_array, read_uint, write_big, write_uint
 
 cdef extern from "Python.h":
     long long PyLong_AsLongLongAndOverflow(object value, int *overflow) except? -1
@@ -65,3 +65,36 @@ cdef uint8_t *put(object value, uint8_t *at, uint8_t *end, int depth) except? NU
     memcpy(at, text, size)
     return at + size
 
+
+def decode(data):
+    """The value of these bytes, if it has only short lists, unsigned numbers and flags, as replies to acquire, extend and release do.
+
+    None for everything else, which it leaves to msgpack.
+    """
+    cdef Cursor c
+    if type(data) is not bytes:
+        return None
+    c.at = <const uint8_t *>PyBytes_AS_STRING(data)
+    c.end = c.at + PyBytes_GET_SIZE(data)
+    value = take(&c, 0)
+    return value if c.at == c.end else None
+
+
+cdef object take(Cursor *c, int depth):
+    cdef uint64_t number
+    cdef uint32_t count
+    if c.at >= c.end:
+        return None
+    if c.at[0] == 0xc2 or c.at[0] == 0xc3:
+        c.at += 1
+        return c.at[-1] == 0xc3
+    if depth == DEPTH_MAX or (c.at[0] & 0xf0) != 0x90:
+        return number if read_uint(c, &number) else None
+    read_array(c, &count)
+    cdef list elements = []
+    for _ in range(count):
+        element = take(c, depth + 1)
+        if element is None:
+            return None
+        elements.append(element)
+    return elements

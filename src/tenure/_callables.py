@@ -11,7 +11,7 @@ import concurrent.futures
 import functools
 import inspect
 from collections.abc import Callable
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any
 
 from tenure.cluster.errors import UsageError
@@ -28,8 +28,7 @@ def check_sync(action: Callable[..., object]) -> None:
     Raises:
         UsageError: not callable, a coroutine function, or a generator function. Nothing was acquired.
     """
-    if type(action) is FunctionType and not action.__code__.co_flags & _LATER and not action.__dict__:
-        # Nearly all actions. An attribute may mark a function as something else.
+    if _flags(action) == 0:
         return
     target = _innermost(action)
     if inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(_call_method(target)):
@@ -45,6 +44,8 @@ def check_async(action: Callable[..., object]) -> None:
     Raises:
         UsageError: not callable, a plain function, or a generator function. Nothing was acquired.
     """
+    if _flags(action) == inspect.CO_COROUTINE:
+        return
     target = _innermost(action)
     _check_not_lazy(action, target)
     plain = inspect.isfunction(target) or inspect.ismethod(target)
@@ -94,6 +95,13 @@ def not_awaitable(action: Callable[..., object], value: object) -> UsageError:
         f"{_shown(action)} returned {type(value).__name__} to an AsyncLeaderElector, which cannot await it; it ran once",
         "write it as async def, or use LeaderElector for a plain function",
     )
+
+
+def _flags(action: Any) -> int | None:
+    """Return the kind of an ordinary function or method, as nearly all actions are. None: it takes ``inspect`` to tell."""
+    function = action.__func__ if type(action) is MethodType else action
+    # An attribute may mark a function as something else.
+    return function.__code__.co_flags & _LATER if type(function) is FunctionType and not function.__dict__ else None
 
 
 def _innermost(action: Any) -> Any:

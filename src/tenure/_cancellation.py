@@ -109,6 +109,20 @@ class _Cancellations:
         return True
 
 
+def _end_of(future: asyncio.Future[Any]) -> asyncio.Future[None]:
+    """Like ``asyncio.wait`` for one future, in fewer steps: awaiting this neither cancels ``future`` nor raises its error."""
+    ended: asyncio.Future[None] = future.get_loop().create_future()
+
+    def wake(_: object) -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    future.add_done_callback(wake)
+    # A caller may be cancelled in every turn of the loop.
+    ended.add_done_callback(lambda _: future.remove_done_callback(wake))
+    return ended
+
+
 async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
     """Wait until a child task has ended, and pass the caller's cancellation on to it.
 
@@ -119,7 +133,7 @@ async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
     cancellations = _Cancellations()
     while not task.done():
         try:
-            await asyncio.wait({task})
+            await _end_of(task)
         except _GIVING_UP as error:
             given_up = given_up or error
             if cancellations.is_new(error):
@@ -178,7 +192,7 @@ async def give_back(run: Run[Any], lease: AsyncLease) -> None:
         future = lease.begin_release(run.outcome())
         while not future.done():
             try:
-                await asyncio.wait({future})
+                await _end_of(future)
             except _GIVING_UP as error:
                 run.gave_up(error)
         future.result()

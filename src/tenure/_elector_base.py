@@ -30,11 +30,9 @@ class ElectorBase(Generic[Opt]):
     """The base of all electors and latches.
 
     Attributes:
-        options: the options you gave, or the defaults.
         tenant: the tenant whose names this elector leads; None without one.
     """
 
-    options: Opt
     tenant: str | None = None
     # Whether this form can cancel a running action.
     _cancellable: ClassVar[bool] = False
@@ -61,6 +59,25 @@ class ElectorBase(Generic[Opt]):
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
         self._observers = run_observers(self._coordinator, listeners, history, metrics)
+
+    @property
+    def options(self) -> Opt:
+        """The options you gave, or the defaults."""
+        return self._options
+
+    @options.setter
+    def options(self, options: Opt) -> None:
+        self._options = options
+        agreed = {"same_max_leaders": True} if isinstance(options, GroupElectionOptions) and options.same_max_leaders else {}
+        self._arguments = {
+            **agreed,
+            "lease_time": options.lease_time,
+            "wait_time": options.wait_time,
+            "max_leaders": options.max_leaders if isinstance(options, GroupElectionOptions) else 1,
+            "min_lease_time": options.min_lease_time,
+            "auto_extend": options.auto_extend,
+            "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
+        }
 
     def for_tenant(self: Self, tenant_id: str) -> Self:
         """Return the same elector for one tenant's names: ``name`` is stored as ``tenant:<tenant_id>:<name>``.
@@ -106,21 +123,10 @@ class ElectorBase(Generic[Opt]):
 
     def _request(self) -> dict[str, Any]:
         """Return the arguments of one ``acquire``. Calls the ``node_id`` function that you may have given."""
-        options = self.options
-        agreed = {"same_max_leaders": True} if isinstance(options, GroupElectionOptions) and options.same_max_leaders else {}
-        return {
-            **agreed,
-            "lease_time": options.lease_time,
-            "wait_time": options.wait_time,
-            "max_leaders": options.max_leaders if isinstance(options, GroupElectionOptions) else 1,
-            "min_lease_time": options.min_lease_time,
-            "auto_extend": options.auto_extend,
-            "node_id": self._current_node_id(),
-            "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
-        }
+        return {**self._arguments, "node_id": self._current_node_id()}
 
     def _current_node_id(self) -> str | None:
-        node_id = self.options.node_id
+        node_id = self._options.node_id
         return node_id() if callable(node_id) else node_id
 
 

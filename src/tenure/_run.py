@@ -192,9 +192,9 @@ class Run(Generic[T]):
             LeaseLostError: the lease was lost before the action ended.
             BaseException: the exception of the action, or the caller's cancellation.
         """
+        if self._values and self.error is None and self.given_up is None and self.refused is None and not self.lost:
+            return self._values[0]
         result = self.result()
-        if isinstance(result, Elected):
-            return result.value
         if isinstance(result, ActionFailed):
             raise result.cause
         if isinstance(result, LeaseLost) and self.lease is not None:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tenure.cluster._codec import encode
+from tenure.cluster._codec import decode, encode
 from tenure.cluster._wire import check_value
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PEER_FRAME_MAX_BYTES
@@ -47,6 +47,16 @@ def test_the_quick_way_writes_what_msgpack_does(value: Any) -> None:
 def test_ordinary_messages_take_the_quick_way() -> None:
     acquire = (1 << 40, 7, (1, b"i" * 16, b"name", 60_000, 1, 0, 0, b"host:1", b""))
     assert encode(acquire) == msgpack.packb(acquire)
+    grant = [1 << 40, [0, 1 << 52, 0, 60_000, False]]
+    assert decode(msgpack.packb(grant)) == grant
+
+
+@quick
+@given(st.recursive(st.booleans() | st.integers(-1, 2**64 - 1), st.lists))
+def test_the_quick_way_reads_whole_values_as_msgpack_does(value: Any) -> None:
+    data = msgpack.packb(value)
+    assert repr(decode(data)) in ("None", repr(value))
+    assert all(decode(other) is None for other in (data + b"\0", *(data[:size] for size in range(len(data)))))
 
 
 def test_text_and_bytes_stay_what_they_are() -> None:
