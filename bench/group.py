@@ -30,7 +30,7 @@ def greet(connection: socket.socket) -> Welcome | None:
     handshake = DialerHandshake(Hello("client", "bench", os.urandom(16)), None, os.urandom(NONCE_BYTES))
     connection.sendall(frame(handshake.start()))
     while not handshake.done:
-        answer = handshake.receive(_read_frame(connection))
+        answer = handshake.receive(read_frame(connection))
         if answer is not None:
             connection.sendall(frame(answer))
     return handshake.welcome
@@ -45,7 +45,7 @@ def probe(address: Address, timeout_s: float = 2.0) -> Welcome | None:
         return None
 
 
-def _read_frame(connection: socket.socket) -> bytes:
+def read_frame(connection: socket.socket) -> bytes:
     size = int.from_bytes(_read(connection, 4), "big")
     return _read(connection, size)
 
@@ -78,6 +78,10 @@ class BenchGroup:
     def logs(self) -> str:
         """The end of what each node wrote."""
         return self._group.logs()
+
+    def log(self, address: str) -> str:
+        """All that one node wrote."""
+        return self._group.node(address).log()
 
     def leader(self) -> str:
         """Address of the raft leader, as soon as it serves (it has an epoch)."""

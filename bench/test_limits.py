@@ -1,0 +1,139 @@
+"""How long callers wait when the raft leader dies or its table is huge, what a lease costs in memory, and a group of one.
+
+It needs Linux. The figures are printed, and only what must never happen fails.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+import tenure
+from bench.build import run_load
+from bench.group import greet, read_frame, running_echo, running_group
+from bench.peers.users import in_threads
+from bench.report import columns
+from tenure.cluster.platform.processes import SWITCH
+from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.cluster.protocol.codes import Op
+from tenure.testing import NodeGroup, eventually, free_ports
+
+Show = Callable[[str, list[str]], None]
+
+KILLS = 21
+ROUNDS = 5
+MILLIONS = 5
+WATCH_S = 40.0
+
+pytestmark = pytest.mark.timeout(180)
+
+
+@pytest.mark.parametrize("witness", ["with", "without"])
+def test_killed_raft_leader(tmp_path: Path, show: Show, witness: str) -> None:
+    group = NodeGroup(tmp_path)
+    for node in group.nodes:
+        node.environ = {SWITCH: "1" if witness == "with" else "0"}
+    took_ms, rng = [], random.Random(1)
+    with group, tenure.connect(group.endpoints) as coordinator:
+        for _ in range(KILLS):
+            eventually(lambda: all(member.connected for member in coordinator.members.list()))
+            leader = group.leader()
+            # A node does not vote right after its start. And the kill may come at any moment between two heartbeats.
+            time.sleep(rng.uniform(0.5, 0.8))
+            killed_at = time.perf_counter()
+            leader.kill()
+            lease = coordinator.acquire("job")
+            took_ms.append(1000 * (time.perf_counter() - killed_at))
+            assert lease is not None
+            lease.release()
+            group.start()
+    show(
+        f"kill -9 of an idle raft leader to the next grant, {witness} a witness",
+        [f"p50 {median(took_ms):.0f} ms, max {max(took_ms):.0f} ms"],
+    )
+
+
+def test_group_of_one(tmp_path: Path, show: Show) -> None:
+    with tenure.join(
+        f"127.0.0.1:{free_ports(1)[0]}", single=True, data_dir=str(tmp_path), durability="process"
+    ) as coordinator:
+
+        def pair(caller: int) -> int:
+            lease = coordinator.acquire(f"job-{caller}")
+            return lease is not None and lease.release()
+
+        rates = {
+            threads: median(2 * in_threads(pair, threads, 1.0)["per_s"] for _ in range(ROUNDS)) for threads in (1, 16)
+        }
+    show(
+        "an embedded group of one",
+        columns(("threads", "op/s"), [[str(threads), f"{rate:,.0f}"] for threads, rate in rates.items()]),
+    )
+
+
+def pings_ms(address: str, *, node: bool) -> list[float]:
+    """How long each answer took, the longest last. The event loop answers a ping by itself."""
+    host, port = address.split(":")
+    ping, took_ms, until = frame(pack([1, 0, [int(Op.PING)]])), [], time.perf_counter() + WATCH_S
+    with socket.create_connection((host, int(port)), WATCH_S) as connection:
+        if node:
+            greet(connection)
+        while (begun := time.perf_counter()) < until:
+            connection.sendall(ping)
+            while unpack(read_frame(connection))[0] == 0:
+                pass  # A push.
+            took_ms.append(1000 * (time.perf_counter() - begun))
+            time.sleep(0.001)
+    return sorted(took_ms)
+
+
+def resident_bytes(process: int, field: str = "VmRSS") -> int:
+    return 1024 * int(Path(f"/proc/{process}/status").read_text().partition(f"{field}:")[2].split()[0])
+
+
+def test_five_million_leases(show: Show) -> None:
+    with running_echo() as (echo, _), running_group() as group, tenure.connect(group.endpoints) as coordinator:
+        leader, term = group.leader(), coordinator.status().term
+        process = group.pids[leader]
+        empty, held, memory = resident_bytes(process), 0, []
+
+        def note_memory(when: str) -> None:
+            memory.append(
+                [when, *(f"{(resident_bytes(process, field) - empty) / held:.0f}" for field in ("VmRSS", "VmHWM"))]
+            )
+
+        for _ in range(MILLIONS):
+            held += run_load(leader, 16, 625, [("acquire", 60_000)], warmup_ms=0, options=["--held-max", "1000000"])[
+                0
+            ].held
+            note_memory(f"{held:,} leases")
+        log = group.log(leader)
+        with ProcessPoolExecutor(3, get_context("spawn")) as pool:
+            load = pool.submit(run_load, leader, 1, 512, [("acquire", 100), ("renew", int(1000 * WATCH_S))])
+            pings = {
+                "raft leader": pool.submit(pings_ms, leader, node=True),
+                "idle echo": pool.submit(pings_ms, echo, node=False),
+            }
+            listed = next(
+                (number for number, _ in enumerate(coordinator.leases()) if number % 1000 == 0 and load.done()), held
+            )
+        note_memory("after the load")
+        snapshots = group.log(leader).removeprefix(log).count("snapshot.saved")
+        assert coordinator.status().term == term
+    show("bytes of the raft leader for each lease", columns(("", "now", "at most"), memory))
+    rows = [
+        [name, *(f"{each.result()[int(at * (len(each.result()) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))]
+        for name, each in pings.items()
+    ]
+    show(
+        f"pings during {load.result()[1].ops_per_s:,.0f} renewals a second, {snapshots} snapshots and a listing of {listed:,} leases",
+        columns(("ms", "p50", "p99", "p99.9", "max"), rows),
+    )
