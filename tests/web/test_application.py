@@ -40,6 +40,7 @@ def test_everything_but_health_needs_a_password(url: str) -> None:
     for path in ("/", "/page.js", "/metrics", "/api/overview", "/api/leases", "/api/events"):
         for auth in (None, ("viewer", "wrong"), ("viewer", ADMIN[1]), ("nobody", "")):
             assert httpx.get(url + path, auth=auth).status_code == 401, (path, auth)
+    assert httpx.get(url, headers={"Authorization": b"Basic \xe9"}).status_code == 401
     assert httpx.get(url, auth=VIEWER).headers["content-security-policy"].startswith("default-src 'self'")
 
 
@@ -48,7 +49,7 @@ def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> N
     assert lease is not None
     found = httpx.get(f"{url}/api/leases", params={"search": "LOOKED web-1"}, auth=VIEWER).json()
     assert [(row["name"], row["node_id"]) for row in found["leases"]] == [("web/looked-at", "web-1")]
-    order = {"name": "web/looked-at", "slot": 0, "force": True}
+    order = {"name": "web/looked-at", "token": lease.token, "force": True}
     assert httpx.post(f"{url}/api/revoke", json=order, headers=ACTS, auth=VIEWER).status_code == 401
     assert httpx.post(f"{url}/api/revoke", json=order, auth=ADMIN).status_code == 403, "as another site would make a browser do"
     lease.check()
@@ -58,13 +59,14 @@ def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> N
 def test_an_admin_revokes_and_learns_when_the_name_is_free(url: str, admin: tenure.Coordinator) -> None:
     lease = admin.acquire("web/revoked", node_id="web-2", lease_time=30)
     assert lease is not None
-    answer = httpx.post(f"{url}/api/revoke", json={"name": "web/revoked", "slot": 0, "force": False}, headers=ACTS, auth=ADMIN).json()
+    order = {"name": "web/revoked", "token": lease.token, "force": False}
+    answer = httpx.post(f"{url}/api/revoke", json=order, headers=ACTS, auth=ADMIN).json()
     assert answer["revoked"] == 1
     assert 20 < answer["free_in"] <= 30
     assert lease.lost.wait(10)
     lease.release()
     details = httpx.get(f"{url}/api/name", params={"name": "web/revoked"}, auth=VIEWER).json()
-    assert details["state"]["status"] == "free"
+    assert details["state"]["leaders"] == []
     (period,) = details["history"]
     assert (period["node_id"], period["end"]) == ("web-2", "revoked")
 
@@ -84,7 +86,7 @@ def test_draining_a_holder_ends_all_that_it_has(url: str, admin: tenure.Coordina
 
 def test_bad_requests_say_what_to_send(url: str) -> None:
     refused = httpx.post(f"{url}/api/revoke", json={"name": "x"}, headers=ACTS, auth=ADMIN)
-    assert (refused.status_code, refused.text) == (400, "send JSON with name (str), slot (int), force (bool)")
+    assert (refused.status_code, refused.text) == (400, "send JSON with name (str), token (int), force (bool)")
     bad = httpx.get(f"{url}/api/name", params={"name": "no name"}, auth=VIEWER)
     assert bad.status_code == 400
     assert "no name" in bad.json()["error"]

@@ -124,24 +124,75 @@ def test_an_admin_revokes_after_a_question_that_says_what_it_costs(page: Callabl
     lease.release()
 
 
+def test_a_confirmation_counts_for_the_holder_that_it_names(page: Callable[..., Any], admin: tenure.Coordinator) -> None:
+    alice = admin.acquire("changes", node_id="alice")
+    assert alice is not None
+    browser = page(ADMIN)
+    press(browser, "changes")
+    press(browser, "Revoke")
+    alice.release()
+    bob = admin.acquire("changes", node_id="bob")
+    assert bob is not None
+    browser.execute_script("document.getElementById('force').click(); document.getElementById('confirm-yes').click()")
+    eventually(lambda: text(browser, "news") != "", 5.0, "the page has an answer")
+    assert bob.release(), "nobody was asked about bob"
+    assert "Nothing was revoked" in text(browser, "news")
+
+
+def test_a_group_shows_each_holder_and_its_candidates(page: Callable[..., Any], admin: tenure.Coordinator) -> None:
+    first, second = (admin.acquire("resize", node_id=node, max_leaders=2) for node in ("w0", "w1"))
+    assert first is not None
+    assert second is not None
+    admin.register_candidate("resize", tenure.CandidateInfo("w2", weight=3.0), 60.0)
+    with first, second:
+        browser = page(ADMIN)
+        press(browser, "resize (slot 2 of 2)")
+        press(browser, "Revoke all of w1")
+        assert "w0 holds slot 1" in text(browser, "details-now")
+        assert "weight 3, success rate 0.5" in text(browser, "candidates")
+        press(browser, "Revoke all")
+        assert second.lost.wait(10)
+        first.verify()
+
+
+def test_the_keyboard_keeps_its_place_and_opens_a_free_name(page: Callable[..., Any], admin: tenure.Coordinator) -> None:
+    browser = page(ADMIN)
+    eventually(lambda: "Make it the leader" in text(browser, "members"), 5.0)
+    browser.execute_script("document.querySelector('#members button').focus()")
+    with tenure.LeaderElector(admin, tenure.ElectionOptions(node_id="web-9")).leading("last-night"):
+        eventually(lambda: "last-night" in text(browser, "leases"), 10.0, "the page has changed")
+    assert browser.switch_to.active_element.tag_name == "button"
+    browser.find_element("id", "search").send_keys("last-night\n")
+    eventually(lambda: "web-9 gave it back" in text(browser, "history"), 5.0, "the history is shown")
+    assert browser.find_element("id", "details").is_displayed()
+
+
 def test_search_and_ten_thousand_leases(page: Callable[..., Any], admin: tenure.Coordinator) -> None:
     stop = threading.Event()
+
+    def fifty_events_a_second() -> None:
+        while not stop.wait(0.04):
+            tenure.LeaderElector(admin).run_if_leader("busy", lambda: None)
+
     names = [f"tenant/{number}" for number in range(10_000)]
     sets = [admin.acquire_all(names[at : at + 64], lease_time=300) for at in range(0, len(names), 64)]
+    events = threading.Thread(target=fifty_events_a_second)
+    events.start()
     try:
         browser = page(VIEWER)
         eventually(lambda: "500 are shown" in text(browser, "found"), 20.0, "the page shows the first of them")
-        browser.execute_script("s = document.getElementById('search'); s.value = 'tenant/4242'; s.dispatchEvent(new Event('input'))")
-        eventually(lambda: text(browser, "found").startswith("1 of 10"), 5.0, "it finds one")
-        # A frame that takes longer than 100 ms is felt.
-        slow = browser.execute_async_script(
-            "const done = arguments[0]; let last = performance.now(), worst = 0, n = 0;"
-            "function frame(now) { worst = Math.max(worst, now - last); last = now; ++n < 90 ? requestAnimationFrame(frame) : done(worst) }"
+        frames_ms = browser.execute_async_script(
+            "const done = arguments[0], took = []; let last;"
+            "function frame(now) { took.push(now - last); last = now; took.length < 180 ? requestAnimationFrame(frame) : done(took) }"
             "requestAnimationFrame(now => { last = now; requestAnimationFrame(frame) })"
         )
-        assert slow < 500, f"a frame took {slow:.0f} ms"
+        # A frame that takes longer than 100 ms is felt. Other tests on this machine cause a few.
+        assert sorted(frames_ms)[-9] < 100, frames_ms
+        browser.find_element("id", "search").send_keys("tenant/4242")
+        eventually(lambda: text(browser, "found").startswith("1 of 10"), 5.0, "it finds one")
     finally:
         stop.set()
+        events.join()
         for held in sets:
             assert held is not None
             held.release()
@@ -156,8 +207,7 @@ def test_a_killed_raft_leader_shows(
     eventually(lambda: f"raft leader {leader}" in text(browser, "health"), 5.0, "the page shows the raft leader")
     (node,) = [node for node in tenure_group.nodes if node.address == leader]
     node.kill()
-    # On a quiet machine this takes one to two seconds; an election on a busy one takes longer.
-    eventually(lambda: f"raft leader {leader}" not in text(browser, "health"), 6.0, "the page has changed")
+    eventually(lambda: f"raft leader {leader}" not in text(browser, "health"), 2.0, "the page has changed")
     eventually(lambda: "raft leader 127" in text(browser, "health"), 10.0, "the next one is shown")
     tenure_group.start()
 

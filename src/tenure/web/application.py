@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,12 +18,19 @@ from starlette.routing import Route
 from tenure.cluster.cli.output import plain
 from tenure.cluster.client import AsyncCoordinator, Coordinator
 from tenure.cluster.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.snapshots import Snapshots
 
 Role: TypeAlias = Literal["viewer", "admin"]
 
 ROWS_MAX: Final = 500
 TIMEOUT_S: Final = 2.0
+_SCORERS: Final[dict[str, Scorer]] = {
+    "weight": WeightScorer(),
+    "success_rate": SuccessRateScorer(),
+    "recent_success": RecentSuccessScorer(),
+    "idle_time": IdleTimeScorer(),
+}
 _PAGE: Final = {"": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
@@ -93,7 +99,7 @@ class _Application:
         if scheme.lower() == "basic":
             try:
                 user, _, password = base64.b64decode(proof, validate=True).decode().partition(":")
-            except (binascii.Error, UnicodeDecodeError):
+            except ValueError:
                 user = password = ""
             for role, expected in self._passwords.items():
                 if user == role and expected and hmac.compare_digest(password.encode(), expected.encode()):
@@ -143,10 +149,14 @@ class _Application:
     async def _name(self, request: Request) -> Response:
         """One name: who holds it, who held it, who waits, who are its candidates."""
         name = request.query_params.get("name", "")
-        state = await self._coordinator.state(name, timeout=TIMEOUT_S)
+        state = await self._coordinator.group_state(name, timeout=TIMEOUT_S)
         history = await self._coordinator.lease_history(name, timeout=TIMEOUT_S)
         candidates = await self._coordinator.candidates(name, timeout=TIMEOUT_S)
-        return JSONResponse({"state": plain(state), "history": plain(history), "candidates": plain(candidates.infos)})
+        scored = [
+            {**plain(info), "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()}}
+            for info in candidates
+        ]
+        return JSONResponse({"state": plain(state), "history": plain(history), "candidates": scored})
 
     async def _events(self, request: Request) -> Response:
         """Events as they happen, as a stream for ``EventSource``. ``?after=N`` begins after the event N."""
@@ -165,24 +175,25 @@ class _Application:
     # What an admin does.
 
     async def _revoke(self, request: Request) -> Response:
-        asked = await _body(request, name=str, slot=int, force=bool)
-        free_in = await self._free_in(lambda lease: (lease.name, lease.slot) == (asked["name"], asked["slot"]))
-        ended = await self._coordinator.revoke(asked["name"], asked["slot"], force=asked["force"], timeout=TIMEOUT_S)
-        return JSONResponse({"revoked": ended, "free_in": 0 if asked["force"] else free_in})
+        asked = await _body(request, name=str, token=int, force=bool)
+        return await self._revoke_leases([(asked["name"], asked["token"])], force=asked["force"])
 
     async def _drain(self, request: Request) -> Response:
         """Revoke whatever one holder has, before its machine is stopped."""
         asked = await _body(request, node_id=str)
-        free_in = await self._free_in(lambda lease: lease.node_id == asked["node_id"])
-        ended = 0
-        for lease in await self._snapshots.leases(fresh=True):
-            if lease.node_id == asked["node_id"] and not lease.revoked:
-                ended += await self._coordinator.revoke(lease.name, lease.slot, timeout=TIMEOUT_S)
-        return JSONResponse({"revoked": ended, "free_in": free_in})
+        leases = await self._snapshots.leases(fresh=True)
+        return await self._revoke_leases([(each.name, each.token) for each in leases if each.node_id == asked["node_id"]], force=False)
 
-    async def _free_in(self, concerned: Callable[[Any], bool]) -> float:
-        """Seconds until the last of these leases is free at the latest."""
-        return max((lease.expires_in for lease in await self._snapshots.leases(fresh=True) if concerned(lease)), default=0.0)
+    async def _revoke_leases(self, leases: list[tuple[str, int]], *, force: bool) -> Response:
+        """Revoke those of these names that still have this token: they may have new holders since the admin looked."""
+        revoked, free_in = 0, 0.0
+        for name, token in leases:
+            state = await self._coordinator.group_state(name, consistent=True, timeout=TIMEOUT_S)
+            for leader in state.leaders:
+                if leader.token == token:
+                    revoked += await self._coordinator.revoke(name, leader.slot, force=force, timeout=TIMEOUT_S)
+                    free_in = max(free_in, leader.expires_in)
+        return JSONResponse({"revoked": revoked, "free_in": 0 if force else free_in})
 
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)

@@ -52,6 +52,7 @@ function showOverview(overview) {
   showHealth(status.has_quorum, status.has_quorum
     ? `${overview.leases} leases of ${overview.holders} holders · raft leader ${status.leader}`
     : "No majority of members answers. Nothing can be granted.");
+  const focused = document.activeElement.id;
   get("members").replaceChildren(...status.members.map((member) => {
     const leads = member.node_id === status.leader;
     const item = element("li", undefined, leads ? "leader" : member.connected === false ? "gone" : "");
@@ -60,12 +61,13 @@ function showOverview(overview) {
     const lag = member.lag ? ` · ${member.lag} entries behind` : "";
     item.append(element("small", `${state} · term ${status.term}${lag}`));
     if (role === "admin" && !leads && member.connected !== false && status.has_quorum) {
-      const button = element("button", "Make it the leader");
-      button.onclick = () => transfer(member.node_id);
+      const button = action("Make it the leader", () => transfer(member.node_id));
+      button.id = `transfer-${member.node_id}`;
       item.append(button);
     }
     return item;
   }));
+  if (focused.startsWith("transfer-")) get(focused)?.focus({ preventScroll: true });
 }
 
 function showLeases(answer) {
@@ -95,7 +97,8 @@ function showLeases(answer) {
   });
   for (const [key, row] of rows) if (!kept.has(key)) { row.remove(); rows.delete(key); }
   const more = answer.found > answer.leases.length ? `, the first ${answer.leases.length} are shown` : "";
-  get("found").textContent = `${answer.found} of ${answer.total}${more}`;
+  const hint = answer.found ? "" : " · type a whole name and press Enter for its history";
+  get("found").textContent = `${answer.found} of ${answer.total}${more}${hint}`;
 }
 
 const when = (text) => (text ? new Date(text).toLocaleString() : "unknown");
@@ -121,7 +124,8 @@ function describe(period) {
   const why = { "": "holds it now", released: "gave it back", expired: "did not renew it", revoked: "lost it to an operator" }[period.end];
   const reason = period.reason ? ` (${period.reason.replace("_", " ")})` : "";
   const version = period.worker_version ? ` · version ${period.worker_version}` : "";
-  line.append(` ${why}${reason} `, element("small", `${when(period.since)}, for ${duration(period.held_for)} · token ${period.token}${version}`));
+  const end = period.reason === "process_ended" ? "died: its process has ended" : why + reason;
+  line.append(` ${end} `, element("small", `${when(period.since)}, for ${duration(period.held_for)} · token ${period.token}${version}`));
   return line;
 }
 
@@ -130,18 +134,23 @@ async function showName(name) {
   try {
     const answer = await ask(`api/name?name=${encodeURIComponent(name)}`);
     if (shown !== name) return;
-    const leader = answer.state.leader;
+    const { leaders, max_leaders: slots, waiters, waiting } = answer.state;
     get("details-title").textContent = name;
-    const waiters = answer.state.waiters ? ` ${answer.state.waiters} wait for it: ${answer.state.waiting.join(", ")}.` : "";
-    get("details-now").textContent = (leader ? `${leader.node_id} holds it, since ${when(leader.acquired_at)}.` : "Nobody holds it.") + waiters;
-    get("details-actions").replaceChildren(...(role === "admin" && leader ? [
-      action("Revoke", () => revoke(name, leader)), action(`Revoke all of ${leader.node_id}`, () => drain(leader.node_id)),
-    ] : []));
+    get("details-now").replaceChildren(...leaders.map((leader) => {
+      const line = element("p", `${leader.node_id} holds ${slots > 1 ? `slot ${leader.slot + 1}` : "it"}, since ${when(leader.acquired_at)}. `);
+      if (role === "admin") {
+        line.append(action("Revoke", () => revoke(name, leader)), " ", action(`Revoke all of ${leader.node_id}`, () => drain(leader.node_id)));
+      }
+      return line;
+    }));
+    if (!leaders.length) get("details-now").append(element("p", "Nobody holds it."));
+    if (waiters) get("details-now").append(element("p", `${waiters} wait for it: ${waiting.join(", ")}.`));
     showTimeline(answer.history);
     get("history").replaceChildren(...answer.history.map(describe));
     get("candidates").replaceChildren(...(answer.candidates.length ? [element("h3", "Candidates")] : []), ...answer.candidates.map((each) => {
       const line = element("p", each.node_id);
-      line.append(element("small", ` weight ${each.weight}, rank ${each.rank}, ${each.success_count} succeeded, ${each.failure_count} failed`));
+      const scores = Object.entries(each.scores).map(([title, score]) => `${title.replace("_", " ")} ${Number(score.toFixed(2))}`);
+      line.append(element("small", ` ${scores.join(", ")} · rank ${each.rank}, ${each.success_count} succeeded, ${each.failure_count} failed`));
       return line;
     }));
     if (!get("details").open) get("details").showModal();
@@ -179,8 +188,8 @@ async function act(path, body, done) {
 async function revoke(name, leader) {
   const cost = `${leader.node_id} is told now to stop. “${name}” is free when it has stopped, at the latest in ${duration(leader.expires_in)}.`;
   if (!await confirmed(cost, "Revoke", true)) return;
-  await act("api/revoke", { name, slot: leader.slot, force: get("force").checked }, (answer) => (
-    answer.revoked ? `Revoked. “${name}” is free at the latest in ${duration(answer.free_in)}.` : "Nobody held it any more."));
+  await act("api/revoke", { name, token: leader.token, force: get("force").checked }, (answer) => (
+    answer.revoked ? `Revoked. “${name}” is free at the latest in ${duration(answer.free_in)}.` : `Nothing was revoked: that lease of ${leader.node_id} is over.`));
 }
 
 async function drain(node) {
@@ -204,9 +213,11 @@ async function look() {
       showHealth(false, error instanceof TypeError ? "This page does not reach its server." : error.message);
     }
   }
+  clearTimeout(look.timer);
   look.timer = setTimeout(look, 700);
 }
 
 get("search").oninput = () => { clearTimeout(look.timer); look.timer = setTimeout(look, 150); };
+get("search").onkeydown = (event) => { if (event.key === "Enter") showName(get("search").value.trim()); };
 document.onvisibilitychange = () => { clearTimeout(look.timer); look(); };
 look();
