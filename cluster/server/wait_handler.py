@@ -46,7 +46,7 @@ class WaitHandler:
 
     def wait(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
         _, wait_ms, acquisition = operation
-        code, acq_id, wanted, _, max_leaders, _, _, node_id, _ = acquisition
+        code, acq_id, wanted, _, max_leaders, _, _, node_id, *_ = acquisition
         names = (wanted,) if code == Op.ACQUIRE else tuple(wanted)
         packed = pack(acquisition)
         if len(set(names)) != len(names):
