@@ -142,7 +142,7 @@ def join(
         advertise: the address under which the other nodes reach this one, if that is not ``listen``.
         weight: 0 to 1,000. Leadership of the raft group moves to the heaviest member that is up to date.
         election: how long the group waits for a silent leader: ``"default"`` (0.3 to 0.6 s), ``"low"`` or ``"region"`` (see ``ELECTIONS``).
-        metrics, metrics_names: an address for Prometheus to scrape, and the names that the page may show with the number of their holders.
+        metrics, metrics_names: an address for Prometheus to scrape, and the names that the page may show with their holders.
         ready_timeout: seconds to wait for a raft leader, 0 to 1 day. 0 returns at once, so that your program starts although the
             other members do not run yet. Until they do, verbs raise ``Unavailable``, and latches and schedules wait.
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from tenure.cluster.server.holders import Holder
+
+_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
 GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "has_quorum": ("has_quorum", "1 if this node knows that a majority answers the raft leader."),
     "raft_leader": ("is_leader", "1 if this node is the raft leader."),
@@ -36,13 +40,29 @@ MEMBER_GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "member_lag_entries": ("lag", "Log entries that the member does not have yet. Only the raft leader knows."),
 }
 
+NAME_GAUGES: Final[Mapping[str, str]] = {
+    "leading": "Processes that hold the name.",
+    "holder_since_timestamp_seconds": "When this holder got the name.",
+    "previous_holder_until_timestamp_seconds": "When the last lease of the name ended, whose it was, and why.",
+}
 
-def text(status: Mapping[str, Any], leading: Mapping[str, int]) -> str:
-    """Format a node's answer to STATUS. ``leading``: how many hold each of the names to show."""
-    return "\n".join([*_lines(status, leading), ""])
+
+def text(status: Mapping[str, Any], present: Mapping[str, list[Holder]], previous: Mapping[str, Holder]) -> str:
+    """Format a node's answer to STATUS, and the holders of the names to show."""
+    return "\n".join([*_lines(status), *_names(present, previous), ""])
 
 
-def _lines(status: Mapping[str, Any], leading: Mapping[str, int]) -> Iterator[str]:
+def _names(present: Mapping[str, list[Holder]], previous: Mapping[str, Holder]) -> Iterator[str]:
+    samples: tuple[Mapping[str, Any], ...] = (
+        {_labels(name=name): len(holders) for name, holders in present.items()},
+        {_labels(name=name, slot=str(each.slot), holder=each.node_id): each.wall_s for name in present for each in present[name]},
+        {_labels(name=name, holder=each.node_id, reason=each.reason): each.wall_s for name, each in previous.items()},
+    )
+    for (metric, says), values in zip(NAME_GAUGES.items(), samples, strict=True):
+        yield from _labelled(metric, "gauge", f"{says} Only the raft leader shows it.", values)
+
+
+def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     values = {**status, "is_leader": status["role"] == "leader"}
     for kind, metrics in (("gauge", GAUGES), ("counter", COUNTERS)):
         for metric, (key, says) in metrics.items():
@@ -50,18 +70,21 @@ def _lines(status: Mapping[str, Any], leading: Mapping[str, int]) -> Iterator[st
                 yield from _head(metric, kind, says)
                 yield f"tenure_{metric} {_number(values[key])}"
     for metric, (key, says) in MEMBER_GAUGES.items():
-        yield from _labelled(metric, "gauge", says, "member", {each["node_id"]: each[key] for each in status["members"]})
-    yield from _labelled("refused_total", "counter", "Requests that were refused because a limit was reached.", "limit", status["refused"])
-    yield from _labelled("leading", "gauge", "Processes that hold the name. Only the raft leader shows it.", "name", leading)
+        yield from _labelled(metric, "gauge", says, {_labels(member=each["node_id"]): each[key] for each in status["members"]})
+    refused = {_labels(limit=limit): count for limit, count in status["refused"].items()}
+    yield from _labelled("refused_total", "counter", "Requests that were refused because a limit was reached.", refused)
 
 
-def _labelled(metric: str, kind: str, says: str, label: str, values: Mapping[str, Any]) -> Iterator[str]:
-    known = {key: value for key, value in values.items() if value is not None}
+def _labels(**values: str) -> str:
+    return ",".join(f'{label}="{value.translate(_ESCAPES)}"' for label, value in values.items())
+
+
+def _labelled(metric: str, kind: str, says: str, values: Mapping[str, Any]) -> Iterator[str]:
+    known = {labels: value for labels, value in values.items() if value is not None}
     if known:
         yield from _head(metric, kind, says)
-    for key, value in known.items():
-        escaped = key.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
-        yield f'tenure_{metric}{{{label}="{escaped}"}} {_number(value)}'
+    for labels, value in known.items():
+        yield f"tenure_{metric}{{{labels}}} {_number(value)}"
 
 
 def _head(metric: str, kind: str, says: str) -> Iterator[str]:

@@ -24,6 +24,7 @@ from tenure.cluster.protocol.limits import (
     NODE_WEIGHT_MAX,
     PEERS_MAX,
 )
+from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability, Storage, open_storage
 
@@ -42,7 +43,7 @@ class NodeConfig:
         also_listen: further addresses, for clients of this machine.
         election_min_s, election_max_s: a follower asks for votes after a random time between the two without a leader.
         metrics: where it serves its metrics over HTTP; ``None``: nowhere.
-        metrics_names: names that the metrics may show, each with the number of its holders.
+        metrics_names: names that the metrics may show, each with its holders.
     """
 
     listen: Address
@@ -170,6 +171,7 @@ class Node:
         self.raft.on_members(self.server.members_changed)
         self.net.on_client = self.server.client_connected
         self._disk_free: int | None = None
+        self._holders = Holders(self.server, config.metrics_names)
         self._metrics_page = MetricsPage(env, self.metrics, self.has_caught_up)
 
     @classmethod
@@ -255,7 +257,7 @@ class Node:
         # A disk that hangs must not stop the node. So this is the free space at the last call.
         self._env.on_disk_thread(self._measure_disk, lambda error: None)
         status = {**self.server.status(), "disk_free_bytes": self._disk_free}
-        return metrics.text(status, self.server.leading(self._config.metrics_names))
+        return metrics.text(status, self._holders.present(), self._holders.previous())
 
     def has_caught_up(self) -> bool:
         """Whether this node counts in its raft group, and has once had everything that was committed since it started."""

@@ -100,6 +100,14 @@ class EventHistory:
         del self._batches[:count]
         self.first = self._batches[0][0] if self._batches else self.next
 
+    def newest(self, first: int, max_bytes: int) -> list[tuple[int, bytes, int, EpochClock]]:
+        """The batches from event ``first`` on, or as many of the last ones as fit. Each with its first number, time and clock."""
+        at = len(self._batches)
+        while at and self._batches[at - 1][0] >= first and max_bytes > 0:
+            at -= 1
+            max_bytes -= len(self._batches[at][1]) + BATCH_COST_BYTES
+        return self._batches[at:]
+
     def page(self, after: int, prefix: bytes, *, extended: bool) -> Page:
         """Find up to EVENTS_PAGE_MAX events after a number, among at most LOOK_MAX.
 

@@ -13,7 +13,7 @@ from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Env, Handle, Hello, ReplicatedLog, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Event, Op, Push, RowFlag, Status
+from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.batcher import LONG_S, Batcher, batch_of, header_of
@@ -293,13 +293,6 @@ class Server(ServerContext):
             "wall_ms": int(self.env.wall() * 1000),
             **self.surroundings,
         }
-
-    def leading(self, names: Sequence[str]) -> dict[str, int]:
-        """How many hold each of these names now. Only the raft leader can tell; any other node returns an empty mapping."""
-        if not self.batcher.serving:
-            return {}
-        now_ms = self.cluster_clock.stamp()
-        return {name: sum(not row[9] & RowFlag.DEAD for row in self.table.rows(name.encode(), now_ms)) for name in names}
 
     def close(self) -> None:
         """Stop serving. Every client is told; no lease is released."""

@@ -25,7 +25,7 @@ assert flush()
 
 def test_every_metric_of_a_node_is_on_the_page() -> None:
     documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Metrics of a node")))
-    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, "refused_total", "leading"}
+    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
     assert sorted(documented) == sorted(served)
 
 

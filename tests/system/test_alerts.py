@@ -64,7 +64,7 @@ def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
-    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, "refused_total", "leading"}
+    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
     served |= {f"{name}_total" for name in COUNTERS} | {f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")}
     used = set(re.findall(r"\btenure_(\w+)", "\n".join([*re.findall(r"expr:.*|^ {10}\S.*", read(RULES), re.MULTILINE), *QUERIES])))
     assert len(used) > 10

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
+import time
 import urllib.error
 from collections.abc import Iterator
 from pathlib import Path
@@ -46,6 +47,27 @@ def test_every_node_serves_its_metrics_and_one_leads(group: MeteredGroup) -> Non
     assert {key[0] for key in first} >= {"journal_bytes", "raft_term", "waiters", "pauses_total", "member_lag_entries"}
     assert not any("secret" in label for samples in found.values() for _, label in samples)
     eventually(lambda: ("disk_free_bytes", "") in group.scrape()[str(leader)], 20.0, "the disk is measured at the first scrape")
+
+
+def test_who_leads_since_when_who_before_and_why(group: MeteredGroup) -> None:
+    def holders() -> dict[str, float]:
+        found = group.scrape().values()
+        return {label.removeprefix("nightly-report"): at for each in found for (metric, label), at in each.items() if "holder" in metric}
+
+    now = pytest.approx(time.time(), abs=60)
+    with tenure.connect(group.endpoints, role="admin") as coordinator:
+        tenure.LeaderElector(coordinator, tenure.ElectionOptions(node_id='"web-1" ')).run_if_leader("nightly-report", lambda: None)
+        lease = coordinator.acquire("nightly-report", node_id=" web-2 ")
+        assert lease is not None
+        assert holders() == {"0 web-2 ": now, '"web-1" completed': now}
+        coordinator.revoke("nightly-report")
+        lease.release()
+        assert holders() == holders() == {" web-2 revoked": now}
+        # Another end is hidden behind more events than a scrape reads. The one before must not be shown in its place.
+        tenure.LeaderElector(coordinator).run_if_leader("nightly-report", lambda: None)
+        for number in range(5):
+            assert coordinator.acquire_all([f"noise-{number}-{each}" for each in range(64)], metadata={"filler": "x" * 4000})
+        assert holders() == {}
 
 
 def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: MeteredGroup, tmp_path: Path) -> None:
