@@ -56,10 +56,16 @@ class Cron:
             ) from None
 
     def after(self, at_ms: int) -> int:
-        return _ms(next(self._make(self._expression, moment(at_ms, self._zone))))
+        # In the hour that comes twice, cronsim may begin with a time of its first pass, which is over.
+        times = map(_ms, self._make(self._expression, moment(at_ms, self._zone)))
+        return next(time_ms for time_ms in times if time_ms > at_ms)
 
     def newest(self, at_ms: int) -> int:
-        return _ms(next(self._make(self._expression, moment(at_ms + 1000, self._zone), reverse=True)))
+        found = _ms(next(self._make(self._expression, moment(at_ms + 1000, self._zone), reverse=True)))
+        # Backwards it overlooks those times.
+        while (later := self.after(found)) <= at_ms:
+            found = later
+        return found
 
 
 def _ms(moment: datetime) -> int:

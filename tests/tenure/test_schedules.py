@@ -393,6 +393,37 @@ def test_a_daily_job_runs_once_each_local_day_over_both_clock_changes(zone: str)
     assert odd == ([] if zone == "Australia/Lord_Howe" else [(3, 0)])
 
 
+@pytest.mark.parametrize("catch_up", ["latest", "all"])
+def test_a_daily_time_does_not_come_back_in_the_repeated_hour(catch_up: str) -> None:
+    yesterday, today, now, tomorrow = (
+        round(datetime.fromisoformat(f"2026-10-{text}").timestamp() * 1000)
+        for text in ("24 02:30+02:00", "25 02:30+02:00", "25 02:10+01:00", "26 02:30+01:00")
+    )
+    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of("Europe/Berlin"))
+    plan.begin(now)
+    assert plan.due(yesterday, now) == today
+    assert plan.due(now, now + 1000) is None, "after a run on request"
+    plan.sleep(now, 0.0, failed=False)
+    assert plan.left_ms(now) == tomorrow - now
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
+@pytest.mark.parametrize("catch_up", ["latest", "none"])
+def test_a_process_that_sleeps_between_daily_runs_runs_once_each_day(zone: str, catch_up: str) -> None:
+    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of(zone))
+    now_ms = round(datetime(2026, 1, 1, tzinfo=plan.zone).timestamp() * 1000)
+    plan.begin(now_ms)
+    last = None
+    for day in range(1, 366):
+        plan.sleep(now_ms, 0.0, failed=False)
+        now_ms += plan.left_ms(now_ms)
+        last = plan.due(last, now_ms)
+        assert last == now_ms
+        assert datetime.fromtimestamp(last / 1000, plan.zone).timetuple().tm_yday == day
+        # The run takes 40 minutes, so one of them ends in the repeated hour.
+        now_ms += 40 * 60_000
+
+
 def test_a_function_gets_its_time_in_its_time_zone() -> None:
     seen: list[datetime] = []
     with tenure.local() as coordinator:
