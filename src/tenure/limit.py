@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import AsyncContextDecorator, ContextDecorator
 from typing import Any, Generic, TypeVar
 
-from tenure._callables import check_sync
+from tenure._callables import check_async, check_sync
 from tenure._elector_base import AnyCoordinator
 from tenure.aio_elector import AsyncLeaderGroupElector, AsyncLeading
 from tenure.cluster.client import AsyncLease, Lease
@@ -89,6 +89,11 @@ class AsyncLimit(AsyncContextDecorator):
         self._elector = AsyncLeaderGroupElector(coordinator, _options(at_most, wait_time))
         self._name = name
         self._places: _Places[AsyncLeading[AsyncLease]] = _Places()
+
+    def __call__(self, function: F) -> F:
+        """Raises UsageError for a plain function. Use ``Limit`` for it."""
+        check_async(function)
+        return super().__call__(function)
 
     async def __aenter__(self) -> AsyncLease:
         body = self._elector.leading(self._name)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import itertools
 import json
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextvars import ContextVar
 from hashlib import blake2b
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
+from tenure import context
 from tenure._callables import check_async, check_sync
 from tenure._elector_base import AnyCoordinator
 from tenure.aio_latch import AsyncLeaderLatch
-from tenure.cluster.client import CandidateInfo, Record
+from tenure.cluster.client import LeaderGroupState, Record, arguments
 from tenure.cluster.errors import UsageError
+from tenure.cluster.protocol.limits import MAX_LEADERS_MAX
 from tenure.latch import LeaderLatch
 from tenure.options import ElectionOptions
 
@@ -25,26 +27,26 @@ log = logging.getLogger(__name__)
 W = TypeVar("W")
 Keys = str | Callable[[], Iterable[str]]
 
-# A dead process counts for this long when keys are spread.
-LIVE_S: Final = 3.0
 _OPTIONS: Final = ElectionOptions(lease_time=5.0)
-_numbers = itertools.count(1)
+# The supervisor that has called the present code.
+_calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
 
 
 def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
-    """Which keys this process serves. All processes that see the same lists agree, and nobody has more than one key above the average.
+    """Which keys this process serves. All processes that see the same lists agree, and their shares differ by one key at most.
 
     Each key goes to the process with the highest hash of both that has room left, so few keys move when a process comes or goes.
     Source: rendezvous hashing (Thaler and Ravishankar, 1998), with bounded loads.
     """
     wanted = sorted(keys)
-    room = dict.fromkeys(processes, -(-len(wanted) // max(1, len(processes))))
+    least, left_over = divmod(len(wanted), max(1, len(processes)))
+    load = dict.fromkeys(processes, 0)
     mine = set()
-    for key in wanted:
-        free = [process for process, left in room.items() if left]
-        chosen = max(free, key=lambda process: blake2b(f"{process}\0{key}".encode(), digest_size=8).digest(), default="")
-        if chosen:
-            room[chosen] -= 1
+    for key in wanted if processes else ():
+        free = [process for process, count in load.items() if count < least + bool(left_over)]
+        chosen = max(free, key=lambda process: blake2b(f"{process}\0{key}".encode(), digest_size=8).digest())
+        load[chosen] += 1
+        left_over -= load[chosen] > least
         if chosen == me:
             mine.add(key)
     return mine
@@ -59,10 +61,13 @@ class _SupervisorBase(Generic[W]):
         work: called with a key, again and again, for as long as this process leads ``<name>/<key>``. If it raises, that is logged, and it
             is called again after ``pause``. Other keys are not affected.
         name: begins the names that are led.
-        spread: share the keys evenly among all live processes. Otherwise whoever comes first serves a key.
-        refresh: seconds after which the keys are read again.
+        spread: share the keys evenly among the live processes, up to 1,024. Otherwise whoever comes first serves a key.
+        refresh: seconds after which the keys, and the processes that share them, are read again.
         pause: seconds between two calls of ``work`` for one key.
-        options: ``lease_time`` counts, 5 s by default: a killed process is replaced after it.
+        options: ``lease_time`` counts, 5 s by default: a process whose death nobody notices is replaced after it.
+
+    Raises:
+        UsageError: a bad argument.
     """
 
     def __init__(
@@ -73,26 +78,65 @@ class _SupervisorBase(Generic[W]):
         *,
         name: str = "supervisor",
         spread: bool = False,
-        refresh: float = 1.0,
-        pause: float = 1.0,
+        refresh: arguments.Seconds = 1.0,
+        pause: arguments.Seconds = 1.0,
         options: ElectionOptions = _OPTIONS,
     ) -> None:
         if not isinstance(keys, str) and (not callable(keys) or inspect.iscoroutinefunction(keys)):
             raise UsageError(f"keys is {type(keys).__name__}", "give a plain function that returns keys, or the key of a record")
+        if isinstance(keys, str):
+            arguments.name(keys, "keys")
+        arguments.name(name)
         self._coordinator = coordinator
         self._keys = keys
         self._work = work
         self._name = name
         self._spread = spread
-        self._refresh = refresh
-        self._pause = pause
+        self._refresh = arguments.timeout_s(refresh, "refresh")
+        self._pause = arguments.limit_s(pause, "pause")
         self._options = options
-        self._me = f"{coordinator.node_id}#{next(_numbers)}"
+        # The newest list that could be read. Without one, this process cannot serve a share.
+        self._wanted: set[str] | None = None
+        # Each process that shares the keys holds one slot of this name. A dead one loses it together with its keys.
+        self._group = f"{name}:processes"
+        self._membership: context.AnyLease | None = None
 
-    def _wanted(self, record: Record | None) -> set[str]:
-        if not isinstance(self._keys, str):
-            return set(self._keys())
-        return set() if record is None else set(json.loads(record.value))
+    def _coordinator_is_open(self) -> bool:
+        return not self._coordinator.blocking._client.dispatcher.closing
+
+    def _read_keys(self, record: Record | None) -> None:
+        try:
+            found = self._keys() if callable(self._keys) else json.loads(record.value) if record else ()
+            if isinstance(found, (str, bytes)):
+                raise UsageError(f"the keys are one text, {found!r}", "give a list of keys")
+            self._wanted = set(found)
+        except Exception as error:
+            self._retry(error)
+
+    def _must_join(self) -> bool:
+        return self._membership is None or self._membership.lost.is_set()
+
+    def _join_options(self) -> dict[str, Any]:
+        return {"lease_time": self._options.lease_time, "max_leaders": MAX_LEADERS_MAX, "auto_extend": True}
+
+    def _joined(self, lease: context.AnyLease | None) -> None:
+        self._membership = lease
+        if lease is not None:
+            # No work runs under it, so a coordinator that closes need not wait.
+            lease.lost.on_set(lease.release_soon)
+
+    def _leave(self) -> None:
+        if self._membership is not None:
+            self._membership.release_soon()
+            self._membership = None
+
+    def _share(self, group: LeaderGroupState, wanted: set[str]) -> set[str]:
+        if self._membership is None:
+            return set()
+        return share_of(str(self._membership.slot), [str(each.slot) for each in group.leaders], wanted)
+
+    def _retry(self, error: Exception) -> None:
+        log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, self._refresh, error)
 
     def _failed(self, key: str) -> None:
         log.exception("supervisor.work_raised name=%s/%s again_in_s=%g", self._name, key, self._pause)
@@ -119,20 +163,17 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
     """
 
     async def run(self) -> None:
-        """Serve the keys until the caller is cancelled. Then all work is cancelled, and its names are given back."""
+        """Serve the keys until the caller is cancelled or the coordinator closes. That cancels all work and releases its names."""
         check_async(self._work)
         serving: dict[str, asyncio.Task[None]] = {}
         leaving: set[asyncio.Task[None]] = set()
-        candidacy = None
         try:
-            while True:
+            while self._coordinator_is_open():
                 try:
-                    if self._spread and candidacy is None:
-                        candidacy = await self._coordinator.aio.keep_candidate(self._name, CandidateInfo(self._me), LIVE_S)
                     mine = await self._mine()
                 except Exception as error:
                     # What runs goes on: its leases decide.
-                    log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, self._refresh, error)
+                    self._retry(error)
                 else:
                     # Work that awaits something cancelled raises CancelledError, which ends its task.
                     serving = {key: task for key, task in serving.items() if not task.done()}
@@ -145,36 +186,40 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
                         serving[key] = asyncio.create_task(self._serve(key), name=f"tenure {self._name}/{key}")
                 await asyncio.sleep(self._refresh)
         finally:
-            if candidacy is not None:
-                candidacy.close()
-            tasks = [*serving.values(), *leaving]
-            for task in tasks:
+            self._leave()
+            # A second cancellation would end the wait of a leaving task for its work.
+            for task in serving.values():
                 task.cancel()
-            if tasks:
+            if tasks := [*serving.values(), *leaving]:
                 await asyncio.wait(tasks)
 
     async def _mine(self) -> set[str]:
         coordinator = self._coordinator.aio
-        wanted = self._wanted(await coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
-        if not self._spread:
-            return wanted
-        return share_of(self._me, [each.node_id for each in await coordinator.candidates(self._name)], wanted)
+        self._read_keys(await coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
+        if not self._spread or self._wanted is None:
+            return self._wanted or set()
+        if self._must_join():
+            self._joined(await coordinator.acquire(self._group, **self._join_options()))
+        return self._share(await coordinator.group_state(self._group), self._wanted)
 
     async def _serve(self, key: str) -> None:
         while True:
             try:
-                await AsyncLeaderLatch(self._coordinator, self._options).run(f"{self._name}/{key}", self._repeat, key)
+                latch = AsyncLeaderLatch(self._coordinator, self._options)
+                await latch.run(f"{self._name}/{key}", self._repeat, latch, key)
             except Exception:
                 self._failed(key)
             await asyncio.sleep(self._pause)
 
-    async def _repeat(self, key: str) -> None:
-        while True:
+    async def _repeat(self, latch: AsyncLeaderLatch, key: str) -> None:
+        # The work may swallow its cancellation, or raise another error in its place.
+        while latch.is_leader:
             try:
                 await self._work(key)
             except Exception:
                 self._failed(key)
-            await asyncio.sleep(self._pause)
+            if latch.is_leader:
+                await asyncio.sleep(self._pause)
 
 
 class Supervisor(_SupervisorBase[Callable[[str], object]]):
@@ -206,10 +251,14 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         self._thread.start()
 
     def close(self) -> None:
-        """Serve no key any more: waits until the work that runs has returned, and gives its names back. Idempotent."""
+        """Serve no key any more: waits until the work that runs has returned, and gives its names back. Idempotent.
+
+        It does not wait if ``work`` or ``keys`` calls it.
+        """
         if self._thread is not None:
             self._closed.set()
-            self._thread.join()
+            if _calling.get() is not self:
+                self._thread.join()
 
     def __enter__(self) -> Supervisor:
         self.start()
@@ -220,11 +269,9 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
 
     def _run(self) -> None:
         serving: dict[str, _Thread] = {}
-        candidacy = None
-        while not self._closed.is_set():
+        _calling.set(self)
+        while not self._closed.is_set() and self._coordinator_is_open():
             try:
-                if self._spread and candidacy is None:
-                    candidacy = self._coordinator.blocking.keep_candidate(self._name, CandidateInfo(self._me), LIVE_S)
                 mine = self._mine()
                 for key, thread in serving.items():
                     if key not in mine:
@@ -236,10 +283,9 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
                     serving[key] = thread
             except Exception as error:
                 # The keys are not known, or the system has no thread left. What runs goes on.
-                log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, self._refresh, error)
+                self._retry(error)
             self._closed.wait(self._refresh)
-        if candidacy is not None:
-            candidacy.close()
+        self._leave()
         for thread in serving.values():
             thread.stop()
         for thread in serving.values():
@@ -247,10 +293,12 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
 
     def _mine(self) -> set[str]:
         coordinator = self._coordinator.blocking
-        wanted = self._wanted(coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
-        if not self._spread:
-            return wanted
-        return share_of(self._me, [each.node_id for each in coordinator.candidates(self._name)], wanted)
+        self._read_keys(coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
+        if not self._spread or self._wanted is None:
+            return self._wanted or set()
+        if self._must_join():
+            self._joined(coordinator.acquire(self._group, **self._join_options()))
+        return self._share(coordinator.group_state(self._group), self._wanted)
 
 
 class _Thread(threading.Thread):
@@ -277,6 +325,7 @@ class _Thread(threading.Thread):
                 self._supervisor._failed(self._key)
 
     def _repeat(self) -> None:
+        _calling.set(self._supervisor)
         while self._latch.is_leader and not self._stopped.is_set():
             try:
                 self._supervisor._work(self._key)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
+import threading
 from pathlib import Path
 
 import tenure
@@ -23,6 +24,8 @@ def serve(tenant: str) -> None:
             (Path(DIRECTORY) / "overlap").write_text(f"{tenant} {os.getpid()}")
         file.write(f"{os.getpid()}\n")
         file.flush()
+        # The work takes most of the time, or a second loop would seldom find the lock.
+        threading.Event().wait(0.09)
 
 
 def wanted() -> list[str]:
@@ -30,7 +33,6 @@ def wanted() -> list[str]:
 
 
 if __name__ == "__main__":
-    options = tenure.ElectionOptions(lease_time=3)
     coordinator = tenure.connect(NODES)
-    with tenure.recipes.Supervisor(coordinator, wanted, serve, spread=bool(SPREAD), refresh=0.3, pause=0.1, options=options):
+    with tenure.recipes.Supervisor(coordinator, wanted, serve, spread=bool(SPREAD), pause=0.01):
         sys.stdin.read()

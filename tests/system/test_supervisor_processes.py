@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import tenure
 from tests.cli.support_cli import environ
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
@@ -19,13 +20,15 @@ from tests.support_cluster import NodeGroup
     [
         pytest.param(6, 2, 0.0, ["spread"], id="spread"),
         pytest.param(20, 24, 5.0, [], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes"),
+        pytest.param(20, 24, 5.0, ["spread"], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes-spread"),
     ],
 )
 def test_each_tenant_is_served_again_after_a_kill(
     tenants: int, kills: int, pause_s: float, spread: list[str], tenure_group: NodeGroup, tmp_path: Path
 ) -> None:
-    """Meanwhile tenants come and go. How soon: at once, or once the dead process no longer counts among those that share."""
-    within_s = 20.0 if spread else 2.0
+    """Meanwhile tenants come and go. The short run shares its machine with other tests, so it gets more time."""
+    within_s = 2.0 if pause_s else 20.0
+    took_s = []
     tenure_group.start()
     running: dict[int, subprocess.Popen[bytes]] = {}
     names = [f"tenant-{number}" for number in range(tenants)]
@@ -51,26 +54,32 @@ def test_each_tenant_is_served_again_after_a_kill(
             eventually(lambda name=name: len(served(name)) > seen[name] + 1, until - time.monotonic(), f"{name} is served")  # type: ignore[misc]
 
     want()
+    observer = tenure.connect(tenure_group.endpoints)
     try:
         for _ in range(3):
             start()
         all_served_again(30.0)
         for turn in range(kills):
             killed = running.pop(served(names[turn % tenants])[-1])
+            killed_at = time.monotonic()
             killed.kill()
             killed.communicate()
             all_served_again(within_s)
+            took_s.append(time.monotonic() - killed_at)
             start()
             gone = names.pop(0)
             names.append(f"tenant-{tenants + turn}")
             want()
             all_served_again(20.0)
+            eventually(lambda gone=gone: observer.state(f"supervisor/{gone}").status == "free", 20.0, f"{gone} is released")  # type: ignore[misc]
             runs = len(served(gone))
-            next_kill = time.monotonic() + pause_s
-            eventually(lambda at=next_kill: time.monotonic() >= at, pause_s + 10.0, "the next kill is due")  # type: ignore[misc]
+            eventually(lambda at=killed_at + pause_s: time.monotonic() >= at, pause_s + 10.0, "the next kill is due")  # type: ignore[misc]
             assert len(served(gone)) <= runs + 1, f"{gone} is no longer wanted"
+        sys.stdout.write(f"all were served again after {min(took_s):.2f} to {max(took_s):.2f} s\n")
+        assert max(took_s) <= within_s
         assert not (tmp_path / "overlap").exists(), (tmp_path / "overlap").read_text()
     finally:
+        observer.close()
         for process in running.values():
             process.kill()
             process.communicate()

@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ import tenure
 from tenure import supervisor
 from tenure.recipes import Limit, Supervisor
 from tenure.supervisor import share_of
+from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -26,6 +28,12 @@ QUICK: dict[str, Any] = {"refresh": 0.02, "pause": 0.01}
 @pytest.fixture
 def coordinator() -> Iterator[tenure.Coordinator]:
     with tenure.local() as coordinator:
+        yield coordinator
+
+
+@pytest.fixture
+def fake() -> Iterator[FakeCoordinator]:
+    with FakeCoordinator() as coordinator:
         yield coordinator
 
 
@@ -243,3 +251,174 @@ def test_a_place_is_given_back_by_another_thread_or_task_than_took_it(coordinato
 
     asyncio.run(main())
     assert coordinator.state("api/stripe").status == "free"
+
+
+def test_shares_differ_by_one_key_at_most() -> None:
+    processes = [str(slot) for slot in range(5)]
+    for count in range(23):
+        sizes = [len(share_of(process, processes, map(str, range(count)))) for process in processes]
+        assert sum(sizes) == count
+        assert max(sizes) - min(sizes) <= 1
+
+
+@pytest.mark.shows("I1")
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(fake: FakeCoordinator, cleanup_fails: bool) -> None:
+    held: list[bool] = []
+
+    async def main() -> None:
+        async def work(key: str) -> None:
+            lease = tenure.current_lease()
+            held.append(lease is not None and not lease.lost.is_set())
+            if len(held) > 1:
+                running.cancel()
+                raise asyncio.CancelledError
+            try:
+                await asyncio.to_thread(fake.lose, "supervisor/acme")
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                if cleanup_fails:
+                    raise OSError("the rollback failed") from None
+
+        running = asyncio.create_task(tenure.aio.Supervisor(fake, lambda: ["acme"], work, **QUICK).run())
+        await asyncio.wait({running}, timeout=10)
+
+    asyncio.run(main())
+    assert held == [True, True]
+
+
+def test_a_cancelled_supervisor_waits_for_the_cleanup_of_a_removed_key(coordinator: tenure.Coordinator) -> None:
+    wanted = ["acme"]
+
+    async def main() -> None:
+        cleaning, clean = asyncio.Event(), asyncio.Event()
+
+        async def work(key: str) -> None:
+            wanted.clear()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cleaning.set()
+                await clean.wait()
+
+        running = asyncio.create_task(tenure.aio.Supervisor(coordinator, lambda: wanted, work, **QUICK).run())
+        await cleaning.wait()
+        running.cancel()
+        early, _ = await asyncio.wait({running}, timeout=0.05)
+        clean.set()
+        await asyncio.wait({running})
+        assert not early
+
+    asyncio.run(main())
+
+
+def test_work_can_close_its_supervisor(coordinator: tenure.Coordinator) -> None:
+    returned = threading.Event()
+
+    def work(key: str) -> None:
+        loops.close()
+        returned.set()
+
+    loops = Supervisor(coordinator, lambda: ["acme"], work, **QUICK)
+    loops.start()
+    assert returned.wait(10)
+    loops.close()
+
+
+def test_a_process_that_never_knew_the_keys_gets_no_share(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    def unknown() -> list[str]:
+        raise OSError("no database")
+
+    served: set[str] = set()
+    with Supervisor(coordinator, unknown, served.add, spread=True, **QUICK):
+        eventually(lambda: "no database" in caplog.text, 10.0, "the first process has tried")
+        with Supervisor(coordinator, lambda: ["a", "b"], served.add, spread=True, **QUICK):
+            eventually(lambda: served == {"a", "b"}, 10.0, "the second serves all")
+
+
+def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.Coordinator) -> None:
+    lists = [["a", "b"]]
+    first: set[str] = set()
+    second: set[str] = set()
+    with Supervisor(coordinator, lambda: ["a", "b"], first.add, spread=True, **QUICK) as leaving:
+        eventually(lambda: first, 10.0, "the first process serves")
+        with Supervisor(coordinator, lists.pop, second.add, spread=True, **QUICK):
+            eventually(lambda: second, 10.0, "the second has its share")
+            leaving.close()
+            eventually(lambda: second == {"a", "b"}, 10.0, "the second serves all")
+
+
+@pytest.mark.parametrize("wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}])
+def test_a_bad_argument_is_refused_at_once(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
+    given: dict[str, Any] = {"keys": list, "work": print, **wrong}
+    with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
+        Supervisor(coordinator, **given)
+
+
+def test_times_may_be_timedeltas(coordinator: tenure.Coordinator) -> None:
+    calls: list[str] = []
+    moment = timedelta(milliseconds=10)
+    with Supervisor(coordinator, lambda: ["acme"], calls.append, refresh=moment, pause=moment):
+        eventually(lambda: len(calls) > 2, 10.0, "it is called again")
+
+
+def test_one_text_is_not_served_letter_by_letter(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    calls: list[str] = []
+    with Supervisor(coordinator, lambda: "acme", calls.append, **QUICK):
+        eventually(lambda: calls or "a list of keys" in caplog.text, 10.0, "the keys were read")
+    assert not calls
+
+
+def test_supervisors_end_with_their_coordinator() -> None:
+    served = threading.Event()
+    with tenure.local() as coordinator:
+        loops = Supervisor(coordinator, lambda: ["acme"], lambda key: served.set(), name="orphan", spread=True, **QUICK)
+        loops.start()
+        assert served.wait(10)
+    try:
+        eventually(lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "its threads end")
+    finally:
+        loops.close()
+
+    async def work(key: str) -> None: ...
+
+    asyncio.run(asyncio.wait_for(tenure.aio.Supervisor(coordinator, lambda: ["acme"], work, spread=True).run(), 10))
+
+
+def test_tasks_and_threads_share_keys_also_after_a_lost_membership(fake: FakeCoordinator) -> None:
+    running: set[str] = set()
+
+    async def work(key: str) -> None:
+        running.add(key)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.discard(key)
+
+    def members() -> set[int]:
+        return {each.token for each in fake.group_state("supervisor:processes").leaders}
+
+    def another_comes_and_goes() -> None:
+        eventually(lambda: len(running) == 2, 10.0, "tasks serve all keys")
+        with Supervisor(fake, lambda: ["a", "b"], len, spread=True, **QUICK):
+            eventually(lambda: len(running) == 1, 10.0, "one key moves")
+            before = members()
+            fake.lose("supervisor:processes")
+            eventually(lambda: len(members() - before) == 2 and len(running) == 1, 10.0, "both take part again")
+        eventually(lambda: len(running) == 2, 10.0, "the key comes back")
+
+    async def main() -> None:
+        task = asyncio.create_task(tenure.aio.Supervisor(fake, lambda: ["a", "b"], work, spread=True, **QUICK).run())
+        await asyncio.to_thread(another_comes_and_goes)
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(main())
+    eventually(lambda: not members(), 10.0, "nobody counts any more")
+
+
+def test_a_limit_for_tasks_refuses_a_plain_function(coordinator: tenure.Coordinator) -> None:
+    def charge() -> Any: ...
+
+    with pytest.raises(tenure.UsageError, match="not a coroutine function"):
+        tenure.aio.Limit(coordinator, "api/stripe", 1)(charge)
