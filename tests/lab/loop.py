@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
@@ -49,14 +50,18 @@ class _Handle:
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """``time()`` starts at 0 and moves only when there is nothing else to do."""
+    """``time()`` starts at 0 and moves only when there is nothing else to do, or when a test moves it.
+
+    Attributes:
+        numbers: they order the timers of one moment. A world may draw its own serial numbers here, too.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._now = 0.0
         self._soon: deque[_Handle] = deque()
         self._later: list[tuple[float, int, _Handle]] = []
-        self._made = 0
+        self.numbers = itertools.count()
         self._at_once = 0
 
     def time(self) -> float:
@@ -83,8 +88,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
         handle = _Handle(when, callback, args, context)
-        self._made += 1
-        heappush(self._later, (when, self._made, handle))
+        heappush(self._later, (when, next(self.numbers), handle))
         return handle
 
     def call_later(
@@ -95,6 +99,24 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> Any:
         return self.call_at(self._now + delay, callback, *args, context=context)
+
+    def move_to(self, when: float) -> None:
+        """Set the time. No timer fires."""
+        self._now = when
+
+    def fire_next(self, until: float) -> bool:
+        """For a test without tasks: fire one timer, and let its exception through. Returns False if none is due by ``until``."""
+        while self._later and self._later[0][0] <= until:
+            when, _, handle = heappop(self._later)
+            if handle._callback is not None:
+                self._now = max(self._now, when)
+                handle._callback(*handle._args)
+                return True
+        return False
+
+    def pending(self, until: float = float("inf")) -> list[_Handle]:
+        """The timers that will fire by ``until``, in that order."""
+        return [handle for when, _, handle in sorted(self._later) if when <= until and not handle.cancelled()]
 
     def _run_once(self) -> None:
         """One step of ``run_forever``: what is due, once; if nothing is, time moves."""
@@ -128,6 +150,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _process_events(self, event_list: list[Any]) -> None:
         """There are no sockets."""
+
+    def __del__(self) -> None:
+        """It has no files, so a test need not close it."""
 
     def close(self) -> None:
         self._soon.clear()

@@ -21,6 +21,7 @@ from tenure.cluster.raft.messages import decode
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.storage import Storage, open_storage
 from tests.lab.disk import SimDisk
+from tests.lab.loop import VirtualLoop
 from tests.lab.stepped import START_S, SteppedEnv, SteppedTimer
 from tests.raft.safety_checker import ListMachine, SafetyChecker
 from tests.raft.variants import WHOLE, Variant
@@ -77,11 +78,11 @@ class LabEnv(SteppedEnv):
     """One life of a node, by the time and with the hooks of its world."""
 
     def __init__(self, world: World, drive: SimDisk) -> None:
-        super().__init__(drive, random.Random(world.rng.getrandbits(32)), world.numbers)
+        super().__init__(drive, random.Random(world.rng.getrandbits(32)), world.loop.numbers)
         self._world = world
 
     def now(self) -> float:
-        return self._world.now
+        return self._world.loop.time()
 
     def entropy(self, size: int) -> bytes:
         return self._world.rng.randbytes(size)
@@ -167,8 +168,8 @@ class World:
         **config: Any,
     ) -> None:
         self.rng = random.Random(seed)
+        self.loop = VirtualLoop()
         self.now = START_S
-        self.numbers = itertools.count()
         self.names = tuple(names)
         self.config = config
         self.variant = variant
@@ -183,6 +184,14 @@ class World:
     def __getitem__(self, name: str) -> LabNode:
         return self.nodes[name]
 
+    @property
+    def now(self) -> float:
+        return self.loop.time()
+
+    @now.setter
+    def now(self, when: float) -> None:
+        self.loop.move_to(when)
+
     def installed(self) -> AbstractContextManager[None]:
         """Nodes created meanwhile are of this world's variant."""
         return self.variant.installed()
@@ -192,7 +201,7 @@ class World:
         return ListMachine(self.checker, node.name)
 
     def next_number(self) -> int:
-        return next(self.numbers)
+        return next(self.loop.numbers)
 
     # Hooks for a world that runs by itself.
 

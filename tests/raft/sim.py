@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import heapq
 import itertools
 import logging
 import sys
@@ -38,7 +37,6 @@ class Weather(Faults):
         self.durability = profile.durability
         self.profile = profile
         self.seed = seed
-        self.agenda: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self.link_free: dict[tuple[int, str], float] = {}
         self.stalled: dict[tuple[str, str], float] = {}
         self.apart: set[frozenset[str]] = set()
@@ -64,16 +62,14 @@ class Weather(Faults):
         with super().installed(), watched(self).installed():
             yield
 
-    # The agenda.
+    # Time.
 
     def at(self, delay_s: float, fn: Callable[..., None], *args: Any) -> None:
-        heapq.heappush(self.agenda, (self.now + delay_s, self.next_number(), fn, args))
+        self.loop.call_later(delay_s, fn, *args)
 
     def advance(self, until: float) -> None:
         events = 0
-        while self.agenda and self.agenda[0][0] <= until and not self.checker.violations:
-            self.now, _, fn, args = heapq.heappop(self.agenda)
-            fn(*args)
+        while not self.checker.violations and self.loop.fire_next(until):
             events += 1
             if events % 200 == 0:
                 self.look()

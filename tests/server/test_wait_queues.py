@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import time
 from collections.abc import Callable
 from itertools import count
@@ -11,55 +10,35 @@ from typing import Any
 import pytest
 
 from tenure.cluster.server.wait_queues import Waiter, WaitQueues
+from tests.lab.loop import VirtualLoop
 
 pytestmark = pytest.mark.fast
-
-
-class Timer:
-    def __init__(self) -> None:
-        self.cancelled = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
 
 
 class Clockwork:
     """The part of an ``Env`` that the queues use, in virtual time."""
 
     def __init__(self) -> None:
-        self.now = 0.0
-        self._order = count()
-        self._due: list[tuple[float, int, Timer, Callable[..., Any], tuple[Any, ...]]] = []
+        self.loop = VirtualLoop()
+        self.clock = self.loop.time
+        self.call_later = self.loop.call_later
 
-    def clock(self) -> float:
-        return self.now
-
-    def call_later(self, delay_s: float, fn: Callable[..., Any], *args: Any) -> Timer:
-        timer = Timer()
-        heapq.heappush(self._due, (self.now + delay_s, next(self._order), timer, fn, args))
-        return timer
-
-    def call_soon(self, fn: Callable[..., Any], *args: Any) -> Timer:
-        return self.call_later(0.0, fn, *args)
+    def call_soon(self, fn: Callable[..., Any], *args: Any) -> Any:
+        return self.loop.call_later(0.0, fn, *args)
 
     def run_until(self, when: float) -> None:
-        while self._due and self._due[0][0] <= when:
-            at, _, timer, fn, args = heapq.heappop(self._due)
-            self.now = max(self.now, at)
-            if not timer.cancelled:
-                fn(*args)
-        self.now = when
+        while self.loop.fire_next(when):
+            pass
+        self.loop.move_to(when)
 
     def turn(self) -> None:
         """Run the callbacks that are due, but none that they schedule."""
-        end = next(self._order)
-        while self._due and self._due[0][:2] < (self.now, end):
-            _, _, timer, fn, args = heapq.heappop(self._due)
-            if not timer.cancelled:
-                fn(*args)
+        for timer in self.loop.pending(self.clock()):
+            if not timer.cancelled():
+                self.loop.fire_next(self.clock())
 
     def pending(self) -> int:
-        return sum(not timer.cancelled for _, _, timer, _, _ in self._due)
+        return len(self.loop.pending())
 
 
 class Host:
@@ -74,7 +53,7 @@ class Host:
         return waiter.number not in self.silent
 
     def free_in_s(self, waiter: Waiter, name: bytes) -> float:
-        return self.free_at.get(name, 0.0) - self.env.now
+        return self.free_at.get(name, 0.0) - self.env.clock()
 
     def propose(self, waiter: Waiter) -> None:
         self.proposed.append(waiter)
@@ -96,7 +75,7 @@ class Bench:
 
     def arrive(self, *names: bytes, conn: int = 1, wait_s: float = 60.0) -> Waiter:
         number = next(self._ids)
-        waiter = Waiter(conn, number, number.to_bytes(16, "big"), names, 1, b"", self.env.now + wait_s)
+        waiter = Waiter(conn, number, number.to_bytes(16, "big"), names, 1, b"", self.env.clock() + wait_s)
         self.queues.arrive(waiter)
         return waiter
 
@@ -104,7 +83,7 @@ class Bench:
         for name in waiter.names:
             self.host.free_at[name] = until
         self.queues.remove(waiter)
-        self.env.run_until(self.env.now)
+        self.env.run_until(self.env.clock())
 
 
 @pytest.fixture
@@ -240,7 +219,7 @@ def test_those_who_come_next_after_many_have_left_are_looked_at_in_slices(bench:
     assert len(bench.host.proposed) == 20
     bench.queues.drop_connection(1)
     assert bench.env.pending() == 1 + 20, "once for all names, and the waits"
-    bench.env.run_until(bench.env.now)
+    bench.env.run_until(bench.env.clock())
     assert len(bench.host.proposed) == 40
 
 
@@ -268,7 +247,7 @@ def test_waits_that_are_over_together_end_in_slices(bench: Bench, monkeypatch: p
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     waiters = [bench.arrive(b"a", wait_s=2.0) for _ in range(20)]
-    bench.env.now = 2.0
+    bench.env.loop.move_to(2.0)
     for _ in range(30):
         before = len(bench.host.told)
         bench.env.turn()
@@ -282,7 +261,7 @@ def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(bench: Be
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     granted, _, drained = [bench.arrive(b"a", conn=conn, wait_s=2.0) for conn in (1, 2, 3)]
-    bench.env.now = 2.0
+    bench.env.loop.move_to(2.0)
     bench.env.turn()
     assert bench.host.told == []
     bench.host.free_at[b"a"] = 0.0
@@ -299,13 +278,13 @@ def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(bench: Be
 def test_a_timer_that_is_a_little_early_leaves_nobody_in_line_for_ever(bench: Bench) -> None:
     """Timers of uvloop may be up to a millisecond early."""
     waiter = bench.arrive(b"job", wait_s=1.0)
-    bench.env.now = 0.9995
+    bench.env.loop.move_to(0.9995)
     assert waiter.timer is not None
     waiter.timer.cancel()
     bench.queues._expire(waiter)
     bench.env.turn()
     bench.host.free_at[b"job"] = 50.0
-    bench.env.now = 0.9998
+    bench.env.loop.move_to(0.9998)
     bench.queues.refused(waiter)
     bench.env.run_until(2.0)
     assert bench.host.told == [("timed out", waiter)]
