@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import shlex
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -36,12 +37,20 @@ def test_every_link_leads_somewhere() -> None:
     assert not broken, broken
 
 
+def _is_python(text: str) -> bool:
+    """Whether a block calls something in Python, whatever language it names."""
+    try:
+        return any(isinstance(node, ast.Call) for node in ast.walk(ast.parse(textwrap.dedent(text))))
+    except SyntaxError:
+        return False
+
+
 def test_every_python_block_is_an_example_that_a_test_runs() -> None:
     unnamed = [
         f"{block.file}:{block.line}"
         for name in markdown_files()
         for block in blocks(name)
-        if block.language == "python" and block.text not in examples(name).values()
+        if (block.language == "python" or _is_python(block.text)) and block.text not in examples(name).values()
     ]
     assert not unnamed, f"put <!-- example: name --> in front of {unnamed}, and run it in tests/docs/test_examples.py"
 

@@ -24,7 +24,7 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("uvicorn_worker")
 httpx = pytest.importorskip("httpx")
 
-(PAGE,) = examples("docs/integrations/fastapi.md").values()
+PAGE, SCHEDULE = examples("docs/integrations/fastapi.md").values()
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 Serve = Callable[..., str]
 
@@ -91,6 +91,12 @@ def test_the_work_runs_in_one_worker_and_goes_on_when_that_is_killed(
     (second,) = workers(since=len(ran.read_text().split()) + 1)
     assert second != first
     eventually(lambda: status(f"{url}/readyz") == 200, 10.0, "it is ready")
+
+
+def test_a_schedule_runs_in_a_lifespan_of_your_own(serve: Serve, tenure_group: NodeGroup, tmp_path: Path) -> None:
+    tenure_group.start()
+    serve(SCHEDULE.replace(NODES, tenure_group.endpoints).replace("every=60", "every=0.2"), "uvicorn", "APP", "--port", "PORT")
+    eventually(lambda: "invoices sent for" in (tmp_path / "app0.log").read_text(), 20.0, "the schedule runs")
 
 
 def test_a_request_is_sent_on_to_the_leader(serve: Serve, tenure_group: NodeGroup) -> None:

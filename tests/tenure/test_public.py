@@ -6,32 +6,34 @@ import asyncio
 import doctest
 import importlib
 import inspect
-import pkgutil
 import subprocess
 import sys
 from collections.abc import Callable
-from types import ModuleType
 
 import pytest
 
 import tenure
+from tests.house import files, module_of, read
 from tests.support_cluster import free_ports
 
 pytestmark = pytest.mark.fast
 
 
-def modules() -> list[ModuleType]:
-    names = [info.name for info in pkgutil.iter_modules(tenure.__path__) if info.name != "__main__"]
-    return [tenure, *(importlib.import_module(f"tenure.{name}") for name in names)]
+def modules_with_examples() -> list[str]:
+    return [module_of(name) for name in files("cluster", "src") if ">>> " in read(name)]
 
 
-@pytest.mark.parametrize("module", modules(), ids=lambda module: module.__name__)
-def test_examples_run(module: ModuleType) -> None:
-    assert doctest.testmod(module).failed == 0
+@pytest.mark.parametrize("name", modules_with_examples())
+def test_examples_run(name: str) -> None:
+    if name.startswith("tenure.integrations."):
+        pytest.importorskip(name, exc_type=ImportError)
+    result = doctest.testmod(importlib.import_module(name))
+    assert result.attempted
+    assert not result.failed
 
 
 def test_there_are_examples() -> None:
-    assert sum(doctest.testmod(module).attempted for module in modules()) >= 8
+    assert {"tenure", "tenure.testing", "tenure.cluster.client.coordinator"} <= set(modules_with_examples())
 
 
 def test_a_star_import_brings_every_public_name() -> None:

@@ -177,7 +177,7 @@ class BackgroundScheduler(_LeaderMixin, _BackgroundScheduler):
     >>> import tenure
     >>> with tenure.local() as coordinator:
     ...     scheduler = BackgroundScheduler(coordinator=coordinator)
-    ...     job = scheduler.add_job(print, "date", args=["fired"])
+    ...     job = scheduler.add_job(print, "interval", hours=1, args=["fired"])
     ...     scheduler.start()
     ...     scheduler.shutdown()
     """

@@ -1,0 +1,75 @@
+"""Each fragment under "you write here" in docs/coming-from.md runs as it stands."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+import pytest
+
+import tenure
+from tests.docs.markdown import rows
+from tests.support_cluster import NodeGroup
+
+FRAGMENTS = sorted({code for _, here in rows("docs/coming-from.md") for code in re.findall(r"`([^`]+)`", here)})
+NODES = "a:7101,b:7101,c:7101"
+# Celery's decorator, which runs in tests/integrations/test_celery.py.
+FOREIGN = {"@shared_task"}
+OPTIONS = {*inspect.signature(tenure.Coordinator.acquire).parameters, *inspect.signature(tenure.leader_only).parameters}
+
+
+def run(fragment: str, names: dict[str, Any]) -> object:
+    """Add what the table leaves out: the function under a decorator, the block of a ``with``, the call around an option."""
+    if fragment.startswith("@"):
+        return eval(fragment[1:], names)(names["work"])
+    if re.match(r"\w+=", fragment):
+        return eval(f"coordinator.acquire(name, {fragment})", names)
+    if fragment.startswith("with "):
+        exec(f"{fragment} work()", names)
+        return None
+    return None if fragment in OPTIONS else eval(re.sub(r"^\w+ = ", "", fragment), names)
+
+
+def names_of_the_page(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[str, Any]:
+    lease, exported = coordinator.acquire("held"), coordinator.acquire("exported")
+    assert lease is not None
+    assert exported is not None
+    stack.callback(lease.release)
+    return {
+        **{name: getattr(tenure, name) for name in dir(tenure)},
+        **dict.fromkeys(("work", "begin", "end"), lambda *_: "done"),
+        "tenure": tenure,
+        "coordinator": coordinator,
+        "elector": tenure.LeaderElector(coordinator),
+        "latch": tenure.LeaderLatch(coordinator),
+        "options": tenure.ElectionOptions(),
+        "lease": lease,
+        "text": exported.export(),
+        "name": "job",
+        "keys": lambda: ["acme"],
+        "key": "path/color",
+        "value": b"blue",
+        "version": 0,
+    }
+
+
+@pytest.mark.parametrize("fragment", [code for code in FRAGMENTS if NODES not in code and code not in FOREIGN])
+def test_fragment_runs(fragment: str) -> None:
+    with tenure.local() as coordinator, ExitStack() as stack:
+        names = names_of_the_page(coordinator, stack)
+        around = stack.enter_context(names["elector"].leading("around"))
+        made = run(fragment, names)
+        if isinstance(made, AbstractContextManager) and made is not around:
+            stack.enter_context(made)
+        elif fragment.startswith("@"):
+            assert callable(made)
+            assert made() == "done"
+
+
+def test_fragment_connects(tenure_group: NodeGroup) -> None:
+    (fragment,) = [code for code in FRAGMENTS if NODES in code]
+    tenure_group.start()
+    with eval(fragment.replace(NODES, tenure_group.endpoints)) as coordinator:
+        assert coordinator.state("job").status == "free"
