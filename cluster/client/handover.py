@@ -46,7 +46,7 @@ class ExportedLease(NamedTuple):
         """Raises UsageError, which does not show the text."""
         try:
             if isinstance(text, str) and text.startswith(PREFIX):
-                found = cls(*unpack(base64.b64decode(text.removeprefix(PREFIX), b"-_", validate=True)))
+                found = cls(*unpack(base64.b64decode(text.removeprefix(PREFIX).rstrip(), b"-_", validate=True)))
                 if tuple(map(type, found)) == (bytes, bytes, int, int, bytes, int, bool):
                     found.name.decode("ascii")
                     return found

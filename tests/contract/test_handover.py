@@ -78,6 +78,11 @@ def test_an_exported_lease_that_nobody_resumes_ends(ways: Coordinators, form: Fo
     form.on(other, "release")
 
 
+def test_a_text_from_a_file_may_end_with_a_newline(ways: Coordinators, form: Form, name: str) -> None:
+    text = form.on(form.acquire(ways.one, name), "export")
+    assert form.on(form.verb(ways.other, "resume", text + "\n"), "release") is True
+
+
 @pytest.mark.parametrize("text", ["", "tenure1.", "tenure1.AAAA", "mine", None, 7])
 def test_a_text_that_is_no_lease_is_refused_and_not_shown(ways: Coordinators, form: Form, name: str, text: Any) -> None:
     exported = form.on(form.acquire(ways.one, name), "export")
