@@ -202,6 +202,12 @@ LATE = {
     "without oneconn and snapseq-pieces": 70,
     "without unlisted-pairs": 110,
     "SeveralAtOnce-pairs": 46,
+    "without ackterm-returns": 73,
+    "without trim-echo": 13,
+    "without forward-echo": 21,
+    "without oneconn and snapkeep-echo": 15,
+    "without snapseq and failstop-pieces": 25,
+    "without snapseq-pieces": 21,
 }
 """The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
 
