@@ -1,5 +1,7 @@
 """Builds the site: ``tox -e docs``, then open ``.tox/site/README.html``.
 
+Why Sphinx with MyST: it reads the Markdown that you also see in the repository, and the docstrings, and fails at a broken reference.
+
 The pages are the project's Markdown files, as they are. Two facts are taken from them: ``docs/README.md`` lists the pages in the order of
 the site's menu, and ``docs/reference.md`` lists the public names, which the site describes by their docstrings.
 """

@@ -33,7 +33,8 @@ def test_another_release_is_refused() -> None:
         pysyncobj_engine.check("0.3.17", Renamed)
 
 
-def test_every_private_name_stands_once_and_in_one_file__R14() -> None:
+@pytest.mark.shows("R14")
+def test_every_private_name_stands_once_and_in_one_file() -> None:
     folder = Path(pysyncobj_engine.__file__).parent
     used = {file.name: re.findall(r"_SyncObj__\w+", file.read_text(encoding="utf-8")) for file in folder.glob("*.py")}
     names = used.pop("pysyncobj_engine.py")
