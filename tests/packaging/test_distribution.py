@@ -45,6 +45,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
         capture_output=True,
         text=True,
         cwd=directory,
+        # Four times as fast. All other tests run the optimized modules.
+        env={**os.environ, "CFLAGS": "-O0"},
         check=False,
     )
     assert result.returncode == 0, (result.stdout + result.stderr)[-4000:]
@@ -177,6 +179,7 @@ def test_a_program_runs_on_the_installed_wheel(python: Path, tmp_path: Path) -> 
     assert (result.returncode, result.stdout.strip()) == (0, "led"), result.stderr
 
 
+@pytest.mark.shows("H2")
 def test_a_program_may_have_a_cluster_of_its_own(python: Path, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text('NODES = "mine"\n')
     (tmp_path / "program.py").write_text("import cluster\n" + PROGRAM + "print(cluster.NODES)\n")
