@@ -163,7 +163,7 @@ class DemoScenario:
     def _kill_holder(self) -> None:
         worker, run, at = self._until(self._cluster.kill_holder, _TAKEOVER_PATIENCE_S, "no worker was caught in a run")
         self._report.say(f"kill -9 of {worker.label}, which leads with token {run.token}", strong=True)
-        self._takeover("holder_killed", at, f"from the kill to the next run, when its lease of {LEASE_S:g} s had run out")
+        self._takeover("holder_killed", at, f"from the kill to the next run, with a lease of {LEASE_S:g} s")
 
     def _takeover(self, what: str, killed_at: float, explained: str) -> None:
         def next_run() -> Run | None:
