@@ -161,6 +161,7 @@ def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator
     @Limit(coordinator, "api/threads", 2)
     def call() -> None:
         enter("threads")
+        eventually(lambda: most["threads"] >= 2, 20.0, "a second one gets in")
         threading.Event().wait(0.01)
         leave("threads")
 
@@ -175,6 +176,7 @@ def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator
     async def task() -> None:
         async with limit:
             enter("tasks")
+            await asyncio.to_thread(eventually, lambda: most["tasks"] >= 3, 20.0, "three get in")
             for _ in range(20):
                 await asyncio.sleep(0)
             leave("tasks")
