@@ -53,6 +53,7 @@ def test_of_an_empty_table_and_while_the_index_grows() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.shows("I6")
+@pytest.mark.slow
 def test_whatever_a_random_script_does_before_it_is_called(seed: int) -> None:
     """Several are frozen at a time. Every change of a lease must keep what they need."""
     rng = random.Random(seed)

@@ -100,6 +100,7 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) -> None:
     """The index grows several times, and the name after which a page ended may be gone."""
     rng = random.Random(seed)
@@ -132,6 +133,7 @@ def test_a_page_costs_its_rows_and_a_limited_number_of_looks() -> None:
     assert len(found) == 6, "10,000 names at a time"
 
 
+@pytest.mark.slow
 def test_a_listing_does_not_look_at_what_has_moved_while_the_index_grows() -> None:
     """The time of 300,000 names half moved, against the time once all have moved."""
     table = LeaseTable()
@@ -151,6 +153,7 @@ def test_a_listing_does_not_look_at_what_has_moved_while_the_index_grows() -> No
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_a_record_that_stays_is_listed_once_also_if_it_is_written_meanwhile(seed: int) -> None:
     rng = random.Random(seed)
     table = LeaseTable()
@@ -261,6 +264,7 @@ def look_around(table: LeaseTable, model: Model, rng: random.Random) -> None:
     assert (table.next_token, table.cluster_id) == (model.next_token, model.cluster_id)
 
 
+@pytest.mark.slow
 def test_the_leases_of_a_client_are_found_among_many(table: LeaseTable, client: TableClient) -> None:
     names = [b"job-%d" % number for number in range(25_000)]
     for at in range(0, len(names), 5_000):
