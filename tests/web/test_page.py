@@ -1,6 +1,6 @@
 """The page in a real browser: what a person sees within two seconds, and does.
 
-With ``TENURE_SCREENSHOTS=DIRECTORY`` it writes the pictures of the documentation there.
+With ``SCREENSHOTS=DIRECTORY`` it writes the pictures of the documentation there.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def press(browser: Any, label: str) -> None:
 
 
 def picture(browser: Any, name: str) -> None:
-    directory = os.environ.get("TENURE_SCREENSHOTS")
+    directory = os.environ.get("SCREENSHOTS")
     if directory:
         browser.save_screenshot(str(Path(directory) / f"{name}.png"))
 

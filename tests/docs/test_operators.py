@@ -1,0 +1,75 @@
+"""The command lines of the operators' pages run as they stand, in their order, against real nodes."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tenure import connect
+from tests.cli.support_cli import start, tenure
+from tests.docs.markdown import at_ports, blocks
+from tests.support_cluster import free_ports
+
+NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
+# All nodes are on one machine, nobody holds the name, and ``recover`` waits for ``--yes``.
+WARNS = ("tenure doctor", "tenure revoke", "tenure recover --listen 127.0.0.1:7101 --single\n")
+
+
+class Operator(ExitStack):
+    """Types lines in one directory. What goes on running ends with ``close``."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self._directory = directory
+        self._ports = free_ports(5)
+        self._running: set[str] = set()
+
+    def start_nodes(self, *numbers: int) -> None:
+        for number in numbers:
+            self.type(f"tenure node --listen 127.0.0.1:710{number} --peers {NODES}")
+
+    def wait_for_a_leader(self) -> None:
+        with connect(at_ports(NODES, self._ports), timeout=30) as coordinator:
+            coordinator.state("nightly", consistent=True)
+
+    def type(self, line: str) -> None:
+        words = ["backup" if word.startswith(("/var/backups", "FILE")) else word for word in shlex.split(at_ports(line, self._ports))[1:]]
+        # ``bench`` would keep the machine busy for 20 s. ``tests/cli/test_bench.py`` runs it.
+        if line in self._running or words[0] == "bench":
+            return
+        if words[0] == "node" or "--watch" in words:
+            self._running.add(line)
+            self.callback(self.enter_context(start(words, self._directory)).kill)
+            return
+        done = tenure(words, self._directory, timeout_s=60)
+        assert done.returncode == 0 or (f"{line}\n".startswith(WARNS) and done.returncode == 1), (line, done)
+
+
+@pytest.mark.parametrize("page", ["cli", "operations"])
+def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
+    lines = [line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()]
+    assert lines
+    (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
+    data, old = tmp_path / "tenure-data", tmp_path / "old"
+    with Operator(tmp_path) as operator:
+        operator.start_nodes(1, 2, 3)
+        operator.wait_for_a_leader()
+        for line in lines:
+            # What the text around the line asks for.
+            if "members add" in line:
+                operator.start_nodes(4)
+            elif "restore" in line and not old.exists():
+                operator.close()
+                data.rename(old)
+            elif "recover" in line:
+                shutil.rmtree(data)
+                shutil.copytree(old, data)
+            elif "restore survivor --listen 127.0.0.1:7104" in line:
+                shutil.rmtree(data)
+            operator.type(line)
+        if page == "operations":
+            operator.wait_for_a_leader()
