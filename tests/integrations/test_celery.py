@@ -118,6 +118,28 @@ def test_a_task_is_sent_once_although_the_reply_to_its_record_was_lost(monkeypat
         beat.close()
 
 
+def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    from celery import Celery
+
+    from tenure.integrations.celery import Scheduler
+
+    sent: list[str] = []
+    monkeypatch.setattr(Scheduler, "apply_entry", lambda self, entry, producer: sent.append(entry.name))
+    app = Celery("app", broker="memory://", set_as_current=False)
+    app.conf.beat_schedule = {"hourly": {"task": "app.hourly", "schedule": 3600.0, "last_run_at": app.now() - timedelta(hours=1)}}
+    with tenure.local() as coordinator:
+        first, second = Scheduler(app=app), Scheduler(app=app)
+        first._coordinator = second._coordinator = coordinator
+        monkeypatch.setattr(first, "_ensure_connected", sys.exit)
+        with pytest.raises(SystemExit):
+            eventually(lambda: first.tick() < 0, 5.0, "beat connects to the broker")
+        first._coordinator = None
+        first.close()
+        eventually(lambda: second.tick() > 0, 5.0, "nothing is due any more")
+        second.close()
+    assert sent == ["hourly"]
+
+
 def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -> None:
     for _ in range(3):
         beats.start()

@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 
 # How long beat waits before it looks again whether it shall end, or whether the nodes answer.
 LOOK_S: Final = 1.0
+# Short, because a lost lease costs beat nothing: it interrupts no work, and the records say what was sent.
+LEASE_S: Final = 1.5
 
 
 class Scheduler(beat.Scheduler):
@@ -35,7 +37,7 @@ class Scheduler(beat.Scheduler):
     - ``tenure_connect`` (``TENURE_CONNECT``): the addresses of the nodes.
     - ``tenure_secret_file`` (``TENURE_SECRET_FILE``): see the command line.
     - ``tenure_beat_name``: the name that is led, ``celery-beat`` by default.
-    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 3 by default.
+    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 1.5 by default.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -77,7 +79,7 @@ class Scheduler(beat.Scheduler):
             self._coordinator = connect_as_configured(
                 {"TENURE_CONNECT": conf.get("tenure_connect"), "TENURE_SECRET_FILE": conf.get("tenure_secret_file")}
             )
-        options = ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", 3.0))
+        options = ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S))
         latch = LeaderLatch(self._coordinator, options)
         latch.start(self._name)
         self._latch = latch
@@ -85,6 +87,8 @@ class Scheduler(beat.Scheduler):
 
     def _load(self, lease: Lease) -> None:
         """Go on where the last leader stopped."""
+        # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
+        _ = self.producer.connection.default_channel, self.app.backend, self.app.amqp.router, self.app.AsyncResult
         for entry in self.schedule.values():
             record = self._records.get(self._key(entry))
             token, before = self._unsure.get(self._key(entry), (0, None))
