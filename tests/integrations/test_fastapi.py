@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -145,3 +146,25 @@ def test_work_that_awaited_something_cancelled_begins_again(monkeypatch: pytest.
     monkeypatch.setattr(starlette, "PAUSE_S", 0.0)
     asyncio.run(main())
     assert calls == [0, 1]
+
+
+def test_the_lease_carries_the_url_also_with_options() -> None:
+    from fastapi import FastAPI
+
+    from tenure.integrations.starlette import lifespan
+
+    async def nodes() -> Any:
+        return tenure.aio.local()
+
+    async def main() -> None:
+        app, leads = FastAPI(), asyncio.Event()
+
+        async def work() -> None:
+            leads.set()
+            await asyncio.Event().wait()
+
+        async with lifespan(nodes, {"prices": work}, url="http://web-1", options=tenure.ElectionOptions(lease_time=3))(app):
+            await leads.wait()
+            assert (await app.state.tenure.coordinator.state("prices")).leader.node_id == "http://web-1"
+
+    asyncio.run(main())

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from starlette.exceptions import HTTPException
@@ -78,7 +79,9 @@ def lifespan(
 
     Use it inside a lifespan of your own as ``async with lifespan(…)(app): yield``.
     """
-    chosen = options or ElectionOptions(lease_time=10.0, node_id=url)
+    chosen = options or ElectionOptions(lease_time=10.0)
+    if url is not None:
+        chosen = replace(chosen, node_id=url)
 
     @asynccontextmanager
     async def run(app: Any) -> AsyncIterator[None]:
