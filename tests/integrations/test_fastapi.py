@@ -112,6 +112,7 @@ def test_a_request_is_sent_on_to_the_leader(serve: Serve, tenure_group: NodeGrou
 
     eventually(lambda: len(leaders()) == 1, 20.0, "one of them leads")
     (leading,) = leaders()
+    assert httpx.get(f"{leading}/healthz").json() == {"leads": ["prices"]}
     other = first if leading == second else second
     sent_on = httpx.post(other + path, follow_redirects=True)
     assert (sent_on.status_code, str(sent_on.url), sent_on.json()) == (200, leading + path, "done by the leader")
@@ -124,6 +125,7 @@ def test_the_application_serves_although_no_node_answers(serve: Serve) -> None:
     assert refused.status_code == 503
     assert "does not lead" in refused.text
     assert status(f"{url}/readyz") == 503
+    assert httpx.get(f"{url}/healthz").json() == {"leads": []}
 
 
 def test_work_that_awaited_something_cancelled_begins_again(monkeypatch: pytest.MonkeyPatch) -> None:

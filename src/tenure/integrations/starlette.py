@@ -20,7 +20,7 @@ from tenure.cluster.client import AsyncCoordinator, AsyncLease
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.options import ElectionOptions
 
-__all__ = ["Leadership", "leader", "lifespan", "readyz"]
+__all__ = ["Leadership", "healthz", "leader", "lifespan", "readyz"]
 
 log = logging.getLogger(__name__)
 
@@ -139,6 +139,12 @@ async def _leader_url(coordinator: AsyncCoordinator, name: str) -> str | None:
     except CoordinationError:
         return None
     return found.node_id if found is not None and found.node_id.startswith(("http://", "https://")) else None
+
+
+async def healthz(request: HTTPConnection) -> Response:
+    """An endpoint for liveness probes: 200 with the names that this worker leads. It asks no node, so their outage restarts no worker."""
+    leadership: Leadership = request.app.state.tenure
+    return JSONResponse({"leads": [name for name, latch in leadership.latches.items() if latch.is_leader]})
 
 
 async def readyz(request: HTTPConnection) -> Response:
