@@ -53,7 +53,7 @@ Every few seconds one process of each form is killed with SIGKILL, mostly the on
 """
 EPILOG = """\
 It needs redis-server on the PATH (Debian: redis-server; conda-forge: redis-server), and
-    pip install '.[apscheduler,celery]' sqlalchemy fastapi uvicorn redis celery-redbeat
+    pip install '.[apscheduler,celery]' sqlalchemy fastapi uvicorn redis packaging celery-redbeat
 It prints a Markdown table. 500 ticks take about five minutes for each library: its forms run side by side. Use an idle machine.
 
     python -m bench.kills                            all of it
