@@ -126,7 +126,7 @@ def join(
     metrics_names: Iterable[str] = (),
     ready_timeout: Seconds = READY_TIMEOUT_S,
 ) -> Coordinator:
-    """Become a node of a raft group, in this process.
+    """Become a node of a raft group, in this process. Programs that end should use ``connect``: they would take the majority with them.
 
     Args:
         listen: the address that this node listens on, for nodes and clients.
@@ -172,7 +172,7 @@ def join(
         node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _end).begin())
         if patience_s:
             io.run(node.ready(patience_s))
-        coordinator = Coordinator(NodeConnector(node, config), node_id=node_id, io=io, at_close=node.close)
+        coordinator = Coordinator(NodeConnector(node, config), node_id=node_id, io=io, at_close=node.leave)
         return watched(coordinator, node.server.table.cluster_id, node.net.boot_key)
     except BaseException:
         io.stop()

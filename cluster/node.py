@@ -241,6 +241,16 @@ class Node:
         self.server.client_connected(theirs)
         return ours, self.server.welcome(hello)
 
+    def leave(self) -> None:
+        """Close the node of a program that ends. Warn if the other members have no majority without it."""
+        if not self._closed:
+            members = [member for member in self.raft.status()["members"] if member["role"] in ("leader", "follower", "candidate")]
+            left = sum(member["connected"] for member in members) - 1
+            if 0 < left == len(members) // 2:
+                hint = "nothing is granted until a node is back; programs that end should use connect, not join"
+                logger.warning("node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint)
+        self.close()
+
     def close(self) -> None:
         """Leave the raft group's work and notify clients. Leases stay."""
         if self._closed:
