@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tenure.cluster.cli.guarded_command import GuardedCommand
@@ -47,6 +48,7 @@ examples:
   {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
 """
 
+LEASE_S = 15.0
 LEASE_TIME = Option(
     "--lease-time",
     "seconds until the name is free if this machine dies",
@@ -57,7 +59,7 @@ LEASE_TIME = Option(
 GRACE = Option("--grace", "seconds between TERM and KILL if COMMAND has to end", seconds(0, 3600), 10.0, metavar="S")
 OPTIONS = (
     *CLIENT,
-    LEASE_TIME,
+    replace(LEASE_TIME, help=f"{LEASE_TIME.help}; by default {LEASE_S:g}, or --min-lease-time if that is longer", default=None),
     Option("--wait", "seconds to wait for the name; 0: one attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"),
     Option(
         "--min-lease-time",
@@ -88,6 +90,8 @@ def execute(args: argparse.Namespace) -> int:
     arguments.name(args.name)
     if args.worker_version is not None:
         arguments.worker_version(args.worker_version)
+    if args.lease_time is None:
+        args.lease_time = max(LEASE_S, args.min_lease_time)
     if args.min_lease_time > args.lease_time:
         raise UsageError(
             f"--min-lease-time {args.min_lease_time:g} is longer than --lease-time {args.lease_time:g}",

@@ -64,7 +64,7 @@ class AsyncLeaderLatch(AsyncSingleElector):
         history: History | None = None,
         metrics: Metrics | None = None,
     ) -> None:
-        super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = checked_callback(on_elected, "on_elected")
         self._on_lost = checked_callback(on_lost, "on_lost")
         self._lease: AsyncLease | None = None
@@ -347,6 +347,11 @@ def _let_go(asking: asyncio.Task[AsyncLease | None]) -> None:
     """Release a lease that was granted just when the latch was cancelled."""
     if not asking.cancelled() and asking.exception() is None and (lease := asking.result()) is not None:
         lease.release_soon(Outcome.NOT_STARTED)
+
+
+def options_of_latch(options: ElectionOptions | None) -> ElectionOptions:
+    """A latch renews its lease, so by default it is short: its length only says how long nobody leads after a crash."""
+    return ElectionOptions(lease_time=15.0) if options is None else options
 
 
 def refuse_started(started: bool) -> None:

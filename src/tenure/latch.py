@@ -16,7 +16,7 @@ from tenure._callables import check_sync
 from tenure._elector_base import AnyCoordinator, SingleElector
 from tenure._history import History
 from tenure._thread_pool import run_in_pool
-from tenure.aio_latch import AsyncCallback, AsyncLeaderLatch, checked_callback, refuse_started
+from tenure.aio_latch import AsyncCallback, AsyncLeaderLatch, checked_callback, options_of_latch, refuse_started
 from tenure.cluster.client import AsyncLease, Lease, arguments, would_deadlock
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.env import process_id
@@ -51,6 +51,7 @@ class LeaderLatch(SingleElector):
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
         options: ``lease_time``, ``min_lease_time``, ``node_id`` and ``worker_version`` are used. A latch waits without limit.
+            Without options, the lease time is 15 s.
         on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
             waits for it. Its exceptions are logged.
         on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when
@@ -75,7 +76,7 @@ class LeaderLatch(SingleElector):
         history: History | None = None,
         metrics: Metrics | None = None,
     ) -> None:
-        super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = _checked(on_elected, "on_elected")
         self._on_lost = _checked(on_lost, "on_lost")
         self._inner: AsyncLeaderLatch | None = None

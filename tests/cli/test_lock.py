@@ -91,6 +91,17 @@ def test_the_version_of_the_command_is_shown_with_the_lease(locks: Locks, coordi
     assert (refused.returncode, "worker_version" in refused.stderr) == (2, True)
 
 
+@pytest.mark.parametrize(("minimum", "lease_time"), [("0", 15), ("90", 90)])
+def test_the_default_lease_is_short_and_covers_the_minimum(
+    locks: Locks, coordinator: api.Coordinator, minimum: str, lease_time: int
+) -> None:
+    name = f"default-{minimum}"
+    locks.start(name, "--min-lease-time", minimum, "--", "sleep", "60")
+    eventually(lambda: holder_token(coordinator, name), 20.0)
+    (lease,) = coordinator.leases(name)
+    assert lease_time / 2 < lease.expires_in < lease_time + 1
+
+
 def test_the_lease_is_extended_for_as_long_as_the_command_runs(locks: Locks, coordinator: api.Coordinator) -> None:
     running = locks.start("long", "--lease-time", "1", "--", "sleep", "3")
     eventually(lambda: holder_token(coordinator, "long"), 10.0)

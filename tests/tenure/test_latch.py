@@ -407,3 +407,11 @@ def test_a_callback_that_cannot_be_called_is_refused_when_the_latch_is_made(fiel
                 make(coordinator, **wrong)
         with pytest.raises(UsageError, match=f"{field} is a coroutine function"):
             LeaderLatch(coordinator, **unawaited)
+
+
+def test_a_latch_without_options_has_a_short_lease(tenure_local: tenure.Coordinator) -> None:
+    with LeaderLatch(tenure_local) as latch:
+        latch.start("job")
+        assert latch.wait(WITHIN_S)
+        (lease,) = tenure_local.leases("job")
+        assert lease.expires_in < 16
