@@ -88,7 +88,7 @@ class Scheduler(beat.Scheduler):
     def _load(self, lease: Lease) -> None:
         """Go on where the last leader stopped."""
         # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
-        _ = self.producer.connection.default_channel, self.app.backend, self.app.amqp.router, self.app.AsyncResult
+        _ = self.producer.connection.default_channel, self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
         for entry in self.schedule.values():
             record = self._records.get(self._key(entry))
             token, before = self._unsure.get(self._key(entry), (0, None))
