@@ -1,6 +1,6 @@
 """One of several processes on one data store of APScheduler 4. Each run writes its number into the file ``ticks``.
 
-Arguments: the nodes, and the step at which the process kills itself.
+Arguments: the nodes, and the step at which the process kills itself. The process without such a step adds the schedule.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import os
 import signal
 import sys
 from datetime import datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 from apscheduler import CoalescePolicy, Scheduler, current_job
@@ -25,7 +24,7 @@ ran: list[int] = []
 
 
 def step(name: str) -> None:
-    if name == FATAL_STEP and ran and Path("kill").exists():
+    if name == FATAL_STEP and ran:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -36,24 +35,27 @@ def tick(first: datetime) -> None:
     step("working")
 
 
-class Store(SQLAlchemyDataStore):  # type: ignore[misc]
+class Wrapper(LeaderDataStore):
     async def release_schedules(self, scheduler_id: str, results: Any) -> None:
-        if results and FATAL_STEP == "queued" and ran and Path("kill").exists():
+        if results and FATAL_STEP == "queued" and ran:
             # The jobs run, and the schedule never learns of it.
             while await self.get_jobs():
                 continue
             step("queued")
         await super().release_schedules(scheduler_id, results)
 
+
+class Store(SQLAlchemyDataStore):  # type: ignore[misc]
     async def acquire_jobs(self, *arguments: Any) -> Any:
         if jobs := await super().acquire_jobs(*arguments):
             step("taken")
         return jobs
 
 
-with tenure.connect(NODES) as coordinator, Scheduler(LeaderDataStore(Store("sqlite:///jobs.sqlite"), coordinator=coordinator)) as scheduler:
-    trigger = IntervalTrigger(seconds=EVERY.total_seconds())
-    scheduler.add_schedule(tick, trigger, id="tick", args=[trigger.start_time], coalesce=CoalescePolicy.all, max_jitter=0.1)
+with tenure.connect(NODES) as coordinator, Scheduler(Wrapper(Store("sqlite:///jobs.sqlite"), coordinator=coordinator)) as scheduler:
+    if FATAL_STEP == "none":
+        trigger = IntervalTrigger(seconds=EVERY.total_seconds())
+        scheduler.add_schedule(tick, trigger, id="tick", args=[trigger.start_time], coalesce=CoalescePolicy.all, max_jitter=0.1)
     scheduler.start_in_background()
     os.write(1, b"started\n")
     sys.stdin.read()

@@ -65,7 +65,6 @@ def test_each_time_runs_once_while_leaders_are_killed_and_another_process_adds_a
             stack.callback(process.kill)
             assert process.stdout is not None
             assert process.stdout.readline() == b"started\n"
-        (tmp_path / "kill").touch()
         *victims, last = processes
         assert [victim.wait(20) for victim in victims] == [-signal.SIGKILL] * 3
         eventually(lambda: ticks.read_text().count(f" {last.pid}\n") >= 3, 20.0, "the last process goes on")

@@ -6,6 +6,8 @@ it which of these jobs were started: each start is written down under the lease'
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import json
 import logging
 from contextlib import AsyncExitStack, suppress
@@ -33,6 +35,26 @@ KEEP_S: Final = 3600.0
 SWEEP_EVERY_S: Final = 60.0
 
 
+class _OneAtATime:
+    """A data store whose calls do not overlap.
+
+    The SQLAlchemy store reads rows after it has returned their connection to the pool. With SQLite, a write on it can then deadlock.
+    """
+
+    def __init__(self, store: Any) -> None:
+        self._store = store
+        self._lock = asyncio.Lock()
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._store, name)
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            async with self._lock:
+                return await found(*args, **kwargs)
+
+        return call if inspect.iscoroutinefunction(found) else found
+
+
 class LeaderDataStore:
     """A data store that gives schedules and jobs only to the process that leads. Use it with ``Scheduler`` or ``AsyncScheduler``.
 
@@ -53,7 +75,7 @@ class LeaderDataStore:
         leader_options: ElectionOptions | None = None,
         refresh: float = 1.0,
     ) -> None:
-        self._store = store
+        self._store = _OneAtATime(store)
         self._coordinator = coordinator if isinstance(coordinator, AsyncCoordinator) else coordinator.aio
         self._name = leader_name
         self._options = leader_options or ElectionOptions(lease_time=3.0)
@@ -63,6 +85,7 @@ class LeaderDataStore:
         # The job and the token of a write that got no reply. If it was applied, nobody has started that job.
         self._unsure: tuple[object, int] | None = None
         self._swept_s = 0.0
+        self._tasks: dict[str, Any] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
@@ -119,7 +142,9 @@ class LeaderDataStore:
         claimed = []
         try:
             for job in [job for job in await self._waiting() if job.acquired_by == self._name][:limit]:
+                task = await self._store.get_task(job.task_id)
                 if await self._claim(job, lease):
+                    self._tasks[job.task_id] = task
                     self._running.add(job.id)
                     claimed.append(job)
                 else:
@@ -128,6 +153,10 @@ class LeaderDataStore:
             # The job stays in the store, for this process or for the next that leads.
             log.warning("apscheduler.postponed name=%s reason=%s", self._name, error)
         return claimed
+
+    async def get_task(self, task_id: str) -> Any:
+        """The scheduler calls this between a job's record and its start, when a kill loses the job. So the task was read before."""
+        return self._tasks.pop(task_id, None) or await self._store.get_task(task_id)
 
     async def release_job(self, scheduler_id: str, job: Any, result: Any) -> None:
         # Another leader may have given the job up. The store must not count its end twice.
