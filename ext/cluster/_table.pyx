@@ -13,7 +13,7 @@ The class below is the only thing that Python sees. Everything behind it works o
     table/heap.pxi        what ends next              table/snapshot.pxi    the state into bytes
     table/table.pxi       the table and its limits    table/restore.pxi     the state out of bytes
     table/replies.pxi     replies into bytes          table/queries.pxi     reads that change nothing
-    table/leases.pxi      leases and sessions
+    table/leases.pxi      leases and sessions         table/terms.pxi       what leases of one caller share
     table/records.pxi     records and their writers
 
 Invariants I1 to I7 of ``docs/architecture.md`` are cited where they are kept.
@@ -37,6 +37,7 @@ include "table/arena.pxi"
 include "table/index.pxi"
 include "table/heap.pxi"
 include "table/table.pxi"
+include "table/terms.pxi"
 include "table/replies.pxi"
 include "table/leases.pxi"
 include "table/records.pxi"

@@ -156,7 +156,7 @@ def test_memory_of_a_lease(on_a_session: bool, record_property: Callable[[str, o
     fill(table, 200_000, session=session)
     each = (table.memory_bytes - empty) / 200_000
     record_property("bytes_per_lease", round(each, 1))
-    assert each < 150
+    assert each < 120
 
 
 def test_what_is_freed_is_used_again() -> None:

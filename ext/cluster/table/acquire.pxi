@@ -27,8 +27,7 @@ cdef void survey(const Table *t, uint32_t first, const uint8_t *id, uint64_t max
         end = ends_at(t, l)
         if end > now:
             s.occupants += 1
-            if l.max_leaders < s.places:
-                s.places = l.max_leaders
+            s.places = min(s.places, <uint64_t>terms_at(&t.arena, l.terms).max_leaders)
             if end < s.leaves_at:
                 s.leaves_at = end
                 s.leaver = ref
@@ -81,33 +80,23 @@ cdef int lacks_room(Table *t, uint32_t more, uint64_t text_bytes) noexcept nogil
 
 cdef uint32_t new_lease(Table *t, const Operation *o, const Text *name) noexcept nogil:
     """A lease with the request's terms, and room for it in all indexes; 0: no memory, nothing changed."""
-    cdef uint32_t metadata = 0
+    cdef uint32_t terms
     cdef uint32_t ref
     cdef Lease *l
     if not index_reserve(&t.names) or not reserve_places(t, 1):
         return 0
-    if o.metadata.size:
-        metadata = take_block(&t.arena, o.metadata.size)
-        if metadata == 0:
-            return 0
-        memcpy(block(&t.arena, metadata), o.metadata.at, o.metadata.size)
-    ref = take_block(&t.arena, lease_bytes(name.size, o.node_id.size, o.metadata.size))
+    terms = take_terms(t, o)
+    if terms == 0:
+        return 0
+    ref = take_block(&t.arena, sizeof(Lease) + name.size)
     if ref == 0:
-        if metadata:
-            give_block(&t.arena, metadata, o.metadata.size)
+        give_terms(t, terms)
         return 0
     l = lease_at(&t.arena, ref)
     memcpy(l.id, o.acq_id.at, ID_BYTES)
-    l.lease_ms = <uint32_t>o.lease_ms
-    l.min_ms = <uint32_t>o.min_ms
-    l.max_leaders = <uint16_t>o.max_leaders
-    l.metadata_size = <uint16_t>o.metadata.size
+    l.terms = terms
     l.name_size = <uint8_t>name.size
-    l.node_size = <uint8_t>o.node_id.size
     copy_short(lease_text(l), name.at, name.size)
-    copy_short(lease_text(l) + name.size, o.node_id.at, o.node_id.size)
-    if metadata:
-        memcpy(lease_text(l) + name.size + o.node_id.size, &metadata, sizeof(metadata))
     return ref
 
 
@@ -148,7 +137,7 @@ cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t ses
     l.flags = 0
     t.next_token += 1
     t.lease_count += 1
-    t.text_bytes += text_bytes_of(l)
+    t.text_bytes += text_bytes_of(&t.arena, l)
     take_slot(t, ref, name)
     if session:
         join_session(t, ref, session)

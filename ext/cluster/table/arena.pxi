@@ -11,7 +11,7 @@ cdef enum:
     CHUNK_UNITS = 1 << CHUNK_BITS  # 1 MiB
     CHUNKS_MAX = 1 << 14           # 16 GiB: a reference has 31 bits, the heap uses the last one
     BLOCK_UNITS_MAX = METADATA_MAX_BYTES // UNIT_BYTES
-    UNITS_EXACT = 16               # a lease with 55 bytes of name and node id: most are not larger
+    UNITS_EXACT = 16               # a lease with a name of 64 bytes: most are not larger
 
 
 cdef struct Arena:

@@ -397,7 +397,7 @@ cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
     """A name was granted: close its election, and note the start of the candidate with this node id."""
     cdef Slot *slot = find_roster(t, name)
     cdef Roster *s
-    cdef Text node = node_of(l)
+    cdef Text node = node_of(&t.arena, l)
     cdef uint32_t ref
     if slot == NULL:
         return
@@ -412,7 +412,7 @@ cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
 cdef void count_outcome(Table *t, const Lease *l, const Text *name, uint64_t outcome) noexcept nogil:
     """Count the first release of a lease, unless its candidate registered after the grant."""
     cdef Slot *slot = find_roster(t, name)
-    cdef Text node = node_of(l)
+    cdef Text node = node_of(&t.arena, l)
     cdef uint32_t ref
     cdef Candidate *c
     if slot == NULL or outcome == OUTCOME_NOT_STARTED or t.next_token > TOKEN_MAX:

@@ -1,4 +1,4 @@
-# An indexed heap of references, smallest (key, order) first. Included by _table.pyx.
+# An indexed heap of references, smallest key first; of equal keys, smallest ``order_of`` first. Included by _table.pyx.
 #
 # Keys are lower bounds: an extended lease keeps its place, and its key is raised only at the top. Each record knows its position, so it can
 # leave from anywhere. Entries are in pages that never move. Four children per entry mean half the levels of a binary heap, and the keys of
@@ -10,9 +10,8 @@ cdef enum:
     PAGE_ENTRIES = 1 << PAGE_BITS
 
 
-cdef packed struct Entry:  # packed, so that four children lie in two lines of the cache
+cdef packed struct Entry:
     int64_t key
-    uint64_t order
     uint32_t ref
 
 
@@ -36,8 +35,8 @@ cdef inline void set_entry(Heap *h, const Arena *arena, uint32_t position, const
     set_position(arena, entry.ref, position)
 
 
-cdef inline bint comes_before(const Entry *a, const Entry *b) noexcept nogil:
-    return a.key < b.key or (a.key == b.key and a.order < b.order)
+cdef inline bint comes_before(const Arena *arena, const Entry *a, const Entry *b) noexcept nogil:
+    return a.key < b.key or (a.key == b.key and order_of(arena, a.ref) < order_of(arena, b.ref))
 
 
 cdef bint heap_reserve(Heap *h, uint32_t count) noexcept nogil:
@@ -66,7 +65,7 @@ cdef void sift_up(Heap *h, const Arena *arena, uint32_t hole, const Entry *entry
     while hole:
         parent = (hole - 1) >> 2
         above = entry_at(h, parent)
-        if comes_before(above, entry):
+        if comes_before(arena, above, entry):
             break
         set_entry(h, arena, hole, above)
         hole = parent
@@ -86,21 +85,20 @@ cdef void sift_down(Heap *h, const Arena *arena, uint32_t hole, const Entry *ent
         least = entry_at(h, child)
         last = child + 4 if child + 4 < h.size else h.size
         for i in range(child + 1, last):
-            if comes_before(entry_at(h, i), least):
+            if comes_before(arena, entry_at(h, i), least):
                 least = entry_at(h, i)
                 child = i
-        if comes_before(entry, least):
+        if comes_before(arena, entry, least):
             break
         set_entry(h, arena, hole, least)
         hole = child
     set_entry(h, arena, hole, entry)
 
 
-cdef inline void heap_push(Heap *h, const Arena *arena, int64_t key, uint64_t order, uint32_t ref) noexcept nogil:
+cdef inline void heap_push(Heap *h, const Arena *arena, int64_t key, uint32_t ref) noexcept nogil:
     """Add an entry, after ``heap_reserve``."""
     cdef Entry entry
     entry.key = key
-    entry.order = order
     entry.ref = ref
     h.size += 1
     sift_up(h, arena, h.size - 1, &entry)
@@ -112,17 +110,16 @@ cdef void heap_remove(Heap *h, const Arena *arena, uint32_t position) noexcept n
     if position == h.size:
         return
     cdef Entry last = entry_at(h, h.size)[0]
-    if comes_before(&last, &gone):
+    if comes_before(arena, &last, &gone):
         sift_up(h, arena, position, &last)
     else:
         sift_down(h, arena, position, &last)
 
 
-cdef inline void raise_top(Heap *h, const Arena *arena, int64_t key, uint64_t order) noexcept nogil:
-    """Give the top entry a later place."""
+cdef inline void raise_top(Heap *h, const Arena *arena, int64_t key) noexcept nogil:
+    """Give the top entry a later place, after its key or its order has risen."""
     cdef Entry top = entry_at(h, 0)[0]
     top.key = key
-    top.order = order
     sift_down(h, arena, 0, &top)
 
 

@@ -22,25 +22,20 @@ cdef struct Lease:
     int64_t deadline        # if dead: when it frees its slot
     int64_t granted         # when
     uint8_t id[ID_BYTES]    # of the acquisition
-    uint32_t lease_ms
-    uint32_t min_ms
+    uint32_t terms          # reference
     uint32_t session        # reference; 0: none
     uint32_t before         # in its session's list; without a session: its position in the heap of deadlines
     uint32_t after          # in its session's list
     uint32_t sibling        # the next occupant of the same name, by slot
     uint16_t slot
-    uint16_t max_leaders
-    uint16_t metadata_size
     uint8_t flags
-    uint8_t name_size
-    uint8_t node_size
-    uint8_t text[1]         # the name, the node id and, if there is metadata, the reference of its block
+    uint8_t name_size       # the name follows the structure
 
 
 cdef struct Session:
     uint64_t id         # first, as in ``sorted_blocks``
     int64_t deadline
-    uint64_t order      # if ended: the smallest token of its leases
+    uint64_t order      # among equal deadlines: its id; if ended, the smallest token of its leases
     uint64_t revoked    # leases that an operator ended
     uint32_t lease_ms
     uint32_t first
@@ -66,18 +61,18 @@ cdef inline void set_position(const Arena *a, uint32_t ref, uint32_t position) n
         lease_at(a, ref).before = position
 
 
+cdef inline uint64_t order_of(const Arena *a, uint32_t ref) noexcept nogil:
+    """Of two records with the same key in a heap, the one with the smaller order comes first."""
+    return session_at(a, ref ^ SESSION_BIT).order if ref & SESSION_BIT else lease_at(a, ref).token
+
+
 cdef inline uint8_t *lease_text(const Lease *l) noexcept nogil:
-    # Not through ``text`` itself: the compiler may rely on its declared size of one byte.
-    return <uint8_t *>l + (<uint8_t *>l.text - <uint8_t *>l)
+    return <uint8_t *>(l + 1)
 
 
-cdef inline size_t lease_bytes(uint32_t name_size, uint32_t node_size, uint32_t metadata_size) noexcept nogil:
-    cdef Lease shape
-    return <size_t>(<uint8_t *>shape.text - <uint8_t *>&shape) + name_size + node_size + (sizeof(uint32_t) if metadata_size else 0)
-
-
-cdef inline uint64_t text_bytes_of(const Lease *l) noexcept nogil:
-    return <uint64_t>l.name_size + l.node_size + l.metadata_size
+cdef inline uint64_t text_bytes_of(const Arena *a, const Lease *l) noexcept nogil:
+    cdef const Terms *terms = terms_at(a, l.terms)
+    return <uint64_t>l.name_size + terms.node_size + terms.metadata_size
 
 
 cdef inline uint8_t *session_text(const Session *s) noexcept nogil:
@@ -96,21 +91,19 @@ cdef inline Text name_of(const Lease *l) noexcept nogil:
     return text
 
 
-cdef inline Text node_of(const Lease *l) noexcept nogil:
+cdef inline Text node_of(const Arena *a, const Lease *l) noexcept nogil:
+    cdef const Terms *terms = terms_at(a, l.terms)
     cdef Text text
-    text.at = lease_text(l) + l.name_size
-    text.size = l.node_size
+    text.at = <const uint8_t *>(terms + 1)
+    text.size = terms.node_size
     return text
 
 
 cdef inline Text metadata_of(const Arena *a, const Lease *l) noexcept nogil:
+    cdef const Terms *terms = terms_at(a, l.terms)
     cdef Text text
-    cdef uint32_t ref
-    text.at = lease_text(l)
-    text.size = l.metadata_size
-    if text.size:
-        memcpy(&ref, lease_text(l) + l.name_size + l.node_size, sizeof(ref))
-        text.at = <const uint8_t *>block(a, ref)
+    text.at = <const uint8_t *>block(a, terms.metadata)
+    text.size = terms.metadata_size
     return text
 
 
@@ -161,6 +154,7 @@ cdef enum:
 
 
 cdef inline void emit(Table *t, int kind, const Lease *l, int reason) noexcept nogil:
+    cdef Text node = node_of(&t.arena, l)
     cdef Text metadata
     metadata.size = 0
     if kind == EVENT_GRANTED:
@@ -174,7 +168,7 @@ cdef inline void emit(Table *t, int kind, const Lease *l, int reason) noexcept n
     put_text(b, lease_text(l), l.name_size)
     put_uint(b, l.slot)
     put_uint(b, l.token)
-    put_text(b, lease_text(l) + l.name_size, l.node_size)
+    put_text(b, node.at, node.size)
     if kind == EVENT_GRANTED:
         put_text(b, metadata.at, metadata.size)
     else:
@@ -218,19 +212,15 @@ cdef inline void detach(Table *t, uint32_t ref) noexcept nogil:
 cdef inline void add_deadline(Table *t, uint32_t ref) noexcept nogil:
     """Put a detached lease into the heap of deadlines, which has room for all leases."""
     cdef Lease *l = lease_at(&t.arena, ref)
-    heap_push(&t.deadlines, &t.arena, l.deadline, l.token, ref)
+    heap_push(&t.deadlines, &t.arena, l.deadline, ref)
 
 
 cdef inline void free_lease(Table *t, uint32_t ref) noexcept nogil:
     cdef Lease *l = lease_at(&t.arena, ref)
-    cdef uint64_t size = text_bytes_of(l)
-    cdef uint32_t metadata
-    if l.metadata_size:
-        memcpy(&metadata, lease_text(l) + l.name_size + l.node_size, sizeof(metadata))
-        give_block(&t.arena, metadata, l.metadata_size)
-    give_block(&t.arena, ref, lease_bytes(l.name_size, l.node_size, l.metadata_size))
     t.lease_count -= 1
-    t.text_bytes -= size
+    t.text_bytes -= text_bytes_of(&t.arena, l)
+    give_terms(t, l.terms)
+    give_block(&t.arena, ref, sizeof(Lease) + l.name_size)
 
 
 cdef inline void take_out(Table *t, uint32_t *link) noexcept nogil:
@@ -285,7 +275,7 @@ cdef bint tighten_session_ends(Table *t, int64_t until, uint32_t looks) noexcept
         s = session_at(&t.arena, top.ref ^ SESSION_BIT)
         if s.deadline == top.key:
             return True
-        raise_top(&t.session_ends, &t.arena, s.deadline, top.order)
+        raise_top(&t.session_ends, &t.arena, s.deadline)
     return False
 
 
@@ -303,7 +293,7 @@ cdef void end_sessions(Table *t, int64_t until) noexcept nogil:
         t.session_count -= 1
         if s.first:
             s.order = lease_at(&t.arena, s.first).token
-            heap_push(&t.deadlines, &t.arena, s.deadline, s.order, ref | SESSION_BIT)
+            heap_push(&t.deadlines, &t.arena, s.deadline, ref | SESSION_BIT)
         else:
             free_session(t, ref)
 
@@ -324,7 +314,7 @@ cdef uint32_t first_of_ended(Table *t, uint32_t ref) noexcept nogil:
         return 0
     if s.order != l.token:
         s.order = l.token
-        raise_top(&t.deadlines, &t.arena, s.deadline, s.order)
+        raise_top(&t.deadlines, &t.arena, s.deadline)
         return 0
     return first
 
@@ -350,7 +340,7 @@ cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t looks) noexcept nogi
         l = lease_at(&t.arena, top.ref)
         if l.deadline == top.key:
             return top.ref
-        raise_top(&t.deadlines, &t.arena, l.deadline, top.order)
+        raise_top(&t.deadlines, &t.arena, l.deadline)
     return 0
 
 

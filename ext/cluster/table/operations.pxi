@@ -87,7 +87,7 @@ cdef void release(Table *t, const Operation *o) noexcept nogil:
     emit(t, EVENT_RELEASED, l, <int>o.outcome)
     if t.roster_count:
         count_outcome(t, l, &o.name, o.outcome)
-    occupied_until = l.granted + l.min_ms
+    occupied_until = l.granted + terms_at(&t.arena, l.terms).min_ms
     if o.outcome == OUTCOME_NOT_STARTED or l.flags & FLAG_REVOKED or occupied_until <= t.time_ms:
         remove_lease(t, slot, ref)
         return
@@ -173,7 +173,7 @@ cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t leas
     s = session_at(&t.arena, ref)
     s.id = id
     s.deadline = deadline
-    s.order = 0
+    s.order = id
     s.revoked = 0
     s.lease_ms = <uint32_t>lease_ms
     s.first = 0
@@ -181,7 +181,7 @@ cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t leas
     s.node_size = <uint8_t>node_id.size
     copy_short(session_text(s), node_id.at, node_id.size)
     index_put(&t.sessions, hash_session(t, id), ref)
-    heap_push(&t.session_ends, &t.arena, deadline, id, ref | SESSION_BIT)
+    heap_push(&t.session_ends, &t.arena, deadline, ref | SESSION_BIT)
     t.session_count += 1
     t.session_records += 1
     return ref

@@ -58,11 +58,12 @@ cdef inline bytes bytes_of(const Text *text):
 
 cdef tuple row_of(const Table *t, uint32_t ref, int64_t now):
     cdef const Lease *l = lease_at(&t.arena, ref)
+    cdef const Terms *terms = terms_at(&t.arena, l.terms)
     cdef Text name = name_of(l)
-    cdef Text node = node_of(l)
+    cdef Text node = node_of(&t.arena, l)
     cdef Text metadata = metadata_of(&t.arena, l)
     return (
-        bytes_of(&name), l.slot, l.token, bytes_of(&node), ends_at(t, l) - now, now - l.granted, l.lease_ms, l.max_leaders,
+        bytes_of(&name), l.slot, l.token, bytes_of(&node), ends_at(t, l) - now, now - l.granted, terms.lease_ms, terms.max_leaders,
         session_id_of(t, l, now), l.flags, bytes_of(&metadata),
     )
 

@@ -58,7 +58,7 @@ cdef void answer_grants(Table *t, const uint32_t *refs, uint32_t count) noexcept
 cdef void answer_held(Table *t, uint32_t leaver, int64_t leaves_at, int64_t index) noexcept nogil:
     """``index``: of the name in an ACQUIRE_ALL; negative in an ACQUIRE."""
     cdef const Lease *l = lease_at(&t.arena, leaver)
-    cdef Text node = node_of(l)
+    cdef Text node = node_of(&t.arena, l)
     if not begin_answer(t, HELD_BYTES_MAX, 6 if index >= 0 else 5, HELD):
         return
     put_text(&t.replies, node.at, node.size)

@@ -156,7 +156,7 @@ cdef bint load_lease(Loading *g) noexcept nogil:
     l.flags = <uint8_t>stored.flags
     l.session = 0
     t.lease_count += 1
-    t.text_bytes += text_bytes_of(l)
+    t.text_bytes += text_bytes_of(&t.arena, l)
     if session:
         join_session(t, ref, session)
     else:

@@ -157,6 +157,8 @@ cdef void write_lease(const Table *t, Buffer *b, uint32_t ref, int64_t now) noex
     """``now``: the table's time, or an earlier one since which the lease has not changed."""
     cdef const Lease *l = lease_at(&t.arena, ref)
     cdef uint64_t session = session_id_of(t, l, now)
+    cdef const Terms *terms = terms_at(&t.arena, l.terms)
+    cdef Text node = node_of(&t.arena, l)
     cdef Text metadata = metadata_of(&t.arena, l)
     put_list(b, LEASE_ELEMENTS)
     put_text(b, l.id, ID_BYTES)
@@ -165,12 +167,12 @@ cdef void write_lease(const Table *t, Buffer *b, uint32_t ref, int64_t now) noex
     put_uint(b, l.token)
     put_uint(b, <uint64_t>l.granted)
     put_uint(b, <uint64_t>(l.deadline if session else ends_at(t, l)))
-    put_uint(b, l.lease_ms)
-    put_uint(b, l.min_ms)
-    put_uint(b, l.max_leaders)
+    put_uint(b, terms.lease_ms)
+    put_uint(b, terms.min_ms)
+    put_uint(b, terms.max_leaders)
     put_uint(b, session)
     put_byte(b, l.flags)
-    put_text(b, lease_text(l) + l.name_size, l.node_size)
+    put_text(b, node.at, node.size)
     put_text(b, metadata.at, metadata.size)
 
 
@@ -348,7 +350,7 @@ cdef void write_row(const Table *t, Saving *s, uint32_t ref) noexcept nogil:
     """Write a lease, unless it is written or was granted later."""
     cdef const Lease *l = lease_at(&t.arena, ref)
     cdef uint32_t bit = ref >> BIT_UNITS_BITS
-    cdef size_t room = sizeof(uint32_t) + LEASE_BYTES_MAX + <size_t>text_bytes_of(l)
+    cdef size_t room = sizeof(uint32_t) + LEASE_BYTES_MAX + <size_t>text_bytes_of(&t.arena, l)
     cdef uint32_t row
     cdef Buffer b
     if l.token >= s.next_token or s.written[bit >> 3] & (1 << (bit & 7)) or s.no_memory:

@@ -1,6 +1,10 @@
 # The table, and its limits. Included by _table.pyx.
 
 
+cdef enum:
+    TERMS_CACHED = 1024
+
+
 cdef struct Limits:
     uint32_t leases_max
     uint64_t text_max
@@ -43,6 +47,7 @@ cdef struct Table:
     uint64_t seed
     Limits limits
     Arena arena
+    uint32_t cached_terms[TERMS_CACHED]
     Index names             # name -> its occupant with the smallest slot
     Index sessions          # id of a live session -> the session
     Index keys              # key -> its record
