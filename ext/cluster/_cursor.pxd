@@ -42,18 +42,16 @@ cdef inline uint8_t *write_big(uint8_t *at, uint64_t value, int width) noexcept 
 
 cdef inline uint8_t *write_uint(uint8_t *at, uint64_t value) noexcept nogil:
     """An unsigned integer in its shortest form, at most 9 bytes. Returns the byte behind it."""
-    cdef int step = 3
+    # Each width is a constant, so that the compiler makes one store of it.
     if value < 0x80:
-        at[0] = <uint8_t>value
-        return at + 1
+        return write_big(at, value, 1)
     if value < 0x100:
-        step = 0
-    elif value < 0x10000:
-        step = 1
-    elif value < <uint64_t>1 << 32:
-        step = 2
-    at[0] = <uint8_t>(0xcc + step)
-    return write_big(at + 1, value, 1 << step)
+        return write_big(at, 0xcc00 | value, 2)
+    if value < 0x10000:
+        return write_big(write_big(at, 0xcd, 1), value, 2)
+    if value < <uint64_t>1 << 32:
+        return write_big(write_big(at, 0xce, 1), value, 4)
+    return write_big(write_big(at, 0xcf, 1), value, 8)
 
 
 cdef inline bint read_uint(Cursor *c, uint64_t *value) noexcept nogil:
