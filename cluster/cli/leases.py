@@ -67,7 +67,7 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _list(coordinator: Coordinator, args: argparse.Namespace) -> None:
-    found = sorted(coordinator.leases(args.prefix), key=lambda lease: (lease.name, lease.slot))
+    found = list(coordinator.leases(args.prefix))
     if args.json:
         emit_json({"leases": plain(found)})
         return

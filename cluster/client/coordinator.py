@@ -218,10 +218,10 @@ class Coordinator(CandidateVerbs):
         return self._ask(operations.leader_group(name, consistent, self._client.dispatcher.wall), timeout)
 
     def leases(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> Iterator[LeaseInfo]:
-        """Iterate over all live leases whose names begin with ``prefix``.
+        """Iterate over all live leases whose names begin with ``prefix``, sorted by name and slot.
 
-        The leases come in pages of up to 1,000. Each page is sorted by name and slot, and is a snapshot of its own: you may or may not see
-        changes that happen meanwhile.
+        The leases come in pages of up to 1,000. Each page is a snapshot of its own: you may or may not see changes that happen meanwhile.
+        If nobody has listed for a minute, the raft leader sorts all its leases first. That takes a few seconds for a million.
         ``timeout`` is for each page. Errors as in ``state``; a bad argument raises at once, not at the first step.
         """
         listing, timeout_s = operations.LeaseListing(prefix), self._client.timeout(timeout)

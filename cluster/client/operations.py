@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
@@ -163,17 +162,11 @@ def transfer(to: object) -> Operation[None]:
 
 
 class LeaseListing:
-    """A listing of all live leases, page by page.
-
-    Each raft leader has an order of its own. So under a new one the listing starts again, and leaves out what it has listed.
-    """
+    """A listing of all live leases, page by page. Every raft leader can go on after the last name."""
 
     def __init__(self, prefix: object) -> None:
         self._prefix = arguments.prefix(prefix)
         self._after = (b"", 0)
-        self._epoch: int | None = None
-        self._listed = array("Q")  # tokens; a set would take ten times the memory
-        self._skipped: frozenset[int] = frozenset()
         self.done = False
 
     def next_page(self) -> Operation[LeasePage]:
@@ -181,13 +174,8 @@ class LeaseListing:
 
     def take(self, page: LeasePage) -> list[LeaseInfo]:
         """Return the live leases of a page, by name and slot. The next page starts after its last row."""
-        rows, epoch, self._epoch = page.rows, self._epoch, page.epoch
-        if epoch not in (None, page.epoch):
-            self._after, self._skipped = (b"", 0), frozenset(self._listed)
-            return []
-        self.done = not page.more or not rows
+        rows = page.rows
+        self.done = not page.more
         if rows:
             self._after = rows[-1].name.encode("ascii"), rows[-1].slot
-        found = [row.info(*page.waiting.get(row.name, ())) for row in rows if row.live and row.token not in self._skipped]
-        self._listed.extend(info.token for info in found)
-        return sorted(found, key=lambda info: (info.name, info.slot))
+        return [row.info(*page.waiting.get(row.name, ())) for row in rows if row.live]

@@ -255,19 +255,16 @@ def group_state(name: str, reply: list[Any], wall_s: float) -> LeaderGroupState:
 
 
 class LeasePage(NamedTuple):
-    """``more``: there are other leases after the last row. ``epoch``: of the raft leader that listed them; 0 from an older one.
-    ``waiting``: by name, how many wait, and who comes first.
-    """
+    """``more``: there are other leases after the last row. ``waiting``: by name, how many wait, and who comes first."""
 
     rows: list[Row]
     more: bool
-    epoch: int
     waiting: Mapping[str, tuple[int, tuple[str, ...]]]
 
 
 def lease_page(reply: list[Any]) -> LeasePage:
-    waiting = {name.decode("ascii"): (count, _shown(node_ids)) for name, count, node_ids in (reply[5] if len(reply) > 5 else ())}
-    return LeasePage(lease_rows(reply[2]), bool(reply[3]), reply[4] if len(reply) > 4 else 0, waiting)
+    waiting = {name.decode("ascii"): (count, _shown(node_ids)) for name, count, node_ids in reply[4]}
+    return LeasePage(lease_rows(reply[2]), bool(reply[3]), waiting)
 
 
 def cluster_status(reply: list[Any]) -> ClusterStatus:

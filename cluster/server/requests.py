@@ -240,13 +240,14 @@ class RequestHandler:
         now_ms = self._context.cluster_clock.stamp()
         after_slot, limit = min(after_slot, MAX_LEADERS_MAX), min(max(limit, 1), LEASES_PAGE_MAX)
         rows, following = self._context.table.scan(prefix, after_name, after_slot, limit, now_ms)
-        if following is not None and not rows:
+        # While the table sorts its leases, the client gets empty pages: sorting millions takes longer than it waits for a reply.
+        if following is not None and following != (after_name, after_slot) and not rows:
             operation[2:4] = following
             return None
         queues = self._waits.queues
         waited = {row[0] for row in rows if queues.length(row[0])}
         waiting = [[name, queues.length(name), queues.node_ids(name, WAITERS_LISTED_MAX)] for name in waited]
-        return replies.encode(Status.OK, now_ms, rows, following is not None, self._context.batcher.queue.epoch, waiting)
+        return replies.encode(Status.OK, now_ms, rows, following is not None, waiting)
 
     def _state(self, name: bytes) -> bytes:
         now_ms = self._context.cluster_clock.stamp()

@@ -14,7 +14,7 @@ The class below is the only thing that Python sees. Everything behind it works o
     table/table.pxi       the table and its limits    table/restore.pxi     the state out of bytes
     table/replies.pxi     replies into bytes          table/queries.pxi     reads that change nothing
     table/leases.pxi      leases and sessions         table/terms.pxi       what leases of one caller share
-    table/records.pxi     records and their writers
+    table/records.pxi     records and their writers   table/listing.pxi     leases in the order of names
 
 Invariants I1 to I7 of ``docs/architecture.md`` are cited where they are kept.
 """
@@ -23,7 +23,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memcmp, memcpy, memset
+from libc.string cimport memcmp, memcpy, memmove, memset
 
 from cluster._cursor cimport Cursor, left, load_u16, load_u32, read_array, read_uint, write_big, write_uint
 
@@ -48,6 +48,7 @@ include "table/batches.pxi"
 include "table/snapshot.pxi"
 include "table/restore.pxi"
 include "table/queries.pxi"
+include "table/listing.pxi"
 
 include "checksum.pxi"
 
@@ -341,7 +342,7 @@ cdef class LeaseTable:
         return client_page(&self.table, <const uint8_t *><const char *>client_id, &name)
 
     def scan(self, bytes prefix not None, bytes after_name not None, int64_t after_slot, int64_t limit, int64_t now_ms):
-        """One page of all occupants at ``now_ms``. An occupant that stays during a whole listing is in exactly one page.
+        """One page of all occupants at ``now_ms``, by name and slot.
 
         Args:
             prefix: only names that begin with it.
@@ -350,29 +351,12 @@ cdef class LeaseTable:
 
         Returns:
             The rows, and where the next page continues, as ``(name, slot)``; None: this was the last. There may be no rows and a next page.
+            It continues at the same place while the table sorts its leases, SORT_LOOKS of them with each call.
 
-        Cost: linear in the rows, or in PAGE_LOOKS names if most of them have another prefix.
+        Cost: linear in the rows, or in PAGE_LOOKS leases if most of them have just expired.
         """
         cdef Text start = text_of(prefix)
-        cdef int64_t now = later(now_ms, self.table.time_ms)
-        cdef Page page
-        page.name = text_of(after_name)
-        page.name.hash = 0
-        if page.name.size:
-            hash_name(&self.table, &page.name)
-        page.slot = after_slot
-        page.size = 0
-        page.limit = <uint32_t>min(max(limit, 1), <int64_t>self.table.lease_count + 1)
-        page.more = True
-        page.refs = <uint32_t *>malloc(page.limit * sizeof(uint32_t))
-        if page.refs == NULL:
-            raise MemoryError("no memory for a page of leases; the table is unchanged")
-        try:
-            collect_page(&self.table, &start, now, &page)
-            rows = [row_of(&self.table, page.refs[i], now) for i in range(page.size)]
-            return rows, (bytes_of(&page.name), page.slot) if page.more else None
-        finally:
-            free(page.refs)
+        return lease_page(&self.table, &start, text_of(after_name), after_slot, max(limit, 1), later(now_ms, self.table.time_ms))
 
     def scan_records(self, bytes prefix not None, bytes after_key not None, size_t limit, size_t bytes_max):
         """One page of records. A record that stays during a whole listing is in exactly one page, also if it is written meanwhile.

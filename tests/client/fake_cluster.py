@@ -348,7 +348,7 @@ class FakeCluster:
             answer = [0, now, revision, last_token, free_in, max(0, self.table.grants_from - now), self.table.next_event - 1, infos]
         elif code == Op.LEASES:
             rows, following = self.table.scan(op[1], op[2], op[3], op[4], self.stamp())
-            answer = [0, self.stamp(), rows, following is not None, self.epoch]
+            answer = [0, self.stamp(), rows, following is not None, []]
         else:
             answer = self.apply(op)
             self._look_soon()

@@ -74,9 +74,8 @@ def test_leases_come_page_by_page_without_gaps_or_repeats() -> None:
         world.cluster.apply([1, b"x" * 16, b"other", 60_000, 2, 0, 0, b"me", b""])
         found = [info async for info in world.aio.leases("job/")]
         names = [info.name for info in found]
-        assert sorted(names) == [f"job/{n:06}" for n in range(count)]
-        assert names[:LEASES_PAGE_MAX] == sorted(names[:LEASES_PAGE_MAX])
-        assert len(world.cluster.of(Op.LEASES)) == 2
+        assert names == [f"job/{n:06}" for n in range(count)]
+        assert len(world.cluster.of(Op.LEASES)) == 3, "the first page is empty: the table sorts"
         assert found[0].metadata == {"n": 1}
         assert (found[0].lease_time, found[0].max_leaders, found[0].session, found[0].revoked) == (60.0, 1, 0, False)
         assert len([info async for info in world.aio.leases()]) == count + 1
@@ -88,7 +87,7 @@ def test_leases_come_page_by_page_without_gaps_or_repeats() -> None:
 
 
 def test_a_listing_is_complete_when_the_raft_leader_changes() -> None:
-    """The next one has another order."""
+    """The next one must sort its leases first."""
 
     async def tell(world: World) -> None:
         count = 3 * LEASES_PAGE_MAX
@@ -102,7 +101,7 @@ def test_a_listing_is_complete_when_the_raft_leader_changes() -> None:
                 world.cluster.table = LeaseTable(seed=7)
                 world.cluster.table.restore(state)
                 world.cluster.lead(world.cluster.addresses[1])
-        assert sorted(names) == [f"job/{n:06}" for n in range(count)]
+        assert names == [f"job/{n:06}" for n in range(count)]
 
     story(tell)
 

@@ -93,20 +93,20 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
     for limit in (1, 2, 3, 11, 12, 1_000):
         found = list(pages(table, b"", limit))
         assert all(len(rows) == limit for rows in found[:-1])
-        assert sorted(places(found)) == sorted([(name, 0) for name in names] + [(b"group", slot) for slot in range(5)])
-    assert sorted(places(pages(table, b"a", 3))) == [(b"a", 0), (b"a/b", 0), (b"a0", 0), (b"ab", 0)]
+        assert places(found) == sorted([(name, 0) for name in names] + [(b"group", slot) for slot in range(5)])
+    assert places(pages(table, b"a", 3)) == [(b"a", 0), (b"a/b", 0), (b"a0", 0), (b"ab", 0)]
     assert table.scan(b"x" * 300, b"", 0, 100, 0) == ([], None)
-    assert len(places([table.scan(b"", b"z" * 300, 0, 100, 0)[0]])) <= 11, "any name is a place to continue from"
+    assert len(table.scan(b"", b"b" * 300, 0, 100, 0)[0]) == 6, "any name is a place to continue from"
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
 def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) -> None:
-    """The index grows several times, and the name after which a page ended may be gone."""
+    """Also while the table sorts. The index grows meanwhile, and the name after which a page ended may be gone."""
     rng = random.Random(seed)
     table = LeaseTable()
     client = TableClient(table)
-    stay = [b"stay-%d" % i for i in range(rng.choice([3, 60, 700]))]
+    stay = [b"stay-%d" % i for i in range([3, 60, 700, 6_000][seed % 4])]
     client.all(*[acquire(name, 1) for name in stay])
     held: dict[bytes, int] = {}
     turns = iter(range(25))
@@ -115,26 +115,36 @@ def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) 
         """Not for ever: new names may come faster than pages."""
         if (turn := next(turns, None)) is not None:
             gone = rng.sample(sorted(held), len(held) // 3)
-            names = [b"goes-%d-%d" % (turn, i) for i in range(rng.randint(1, 60))]
+            names = [b"goes-%d-%d" % (turn, i) for i in range(rng.randint(1, 600))]
             answers = client.all(*[release(name, 1, held.pop(name)) for name in gone], *[acquire(name, 1) for name in names])
             held.update((name, answer[1]) for name, answer in zip(names, answers[len(gone) :], strict=True))
 
     found = places(pages(table, b"", rng.choice([1, 7, 40]), change))
-    assert len(found) == len(set(found))
-    assert sorted(name for name, _ in found if name.startswith(b"stay")) == sorted(stay)
+    assert found == sorted(set(found))
+    assert [name for name, _ in found if name.startswith(b"stay")] == sorted(stay)
+    assert [name for name, _ in places(pages(table, b"", 1_000))] == sorted([*stay, *held])
 
 
-def test_a_page_costs_its_rows_and_a_limited_number_of_looks() -> None:
+def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -> None:
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
-    table.apply(batch([*(acquire(b"other-%d" % i, 1) for i in range(50_000)), acquire(b"wanted", 1)], 0, 1))
-    found = list(pages(table, b"wanted", 1_000))
-    assert places(found) == [(b"wanted", 0)]
-    assert len(found) == 6, "10,000 names at a time"
+    table.apply(batch([acquire(name, 1, lease_ms=600_000) for name in [*(b"other-%d" % i for i in range(20_000)), b"wanted"]], 0, 1))
+    for now_ms, steps in [(0, 20), (59_999, 1), (119_999, 20)]:
+        table.apply(batch([TICK], now_ms, 1))
+        found = list(pages(table, b"wanted", 1_000))
+        assert (places(found), len(found)) == ([(b"wanted", 0)], steps)
+
+
+def test_a_page_passes_a_limited_number_of_expired_leases() -> None:
+    table = LeaseTable()
+    table.apply(batch([EPOCH], 0, 1))
+    table.apply(batch([*(acquire(b"over-%05d" % i, 1, lease_ms=100) for i in range(15_000)), acquire(b"wanted", 1)], 0, 1))
+    assert places(pages(table, b"", 1_000, now_ms=100)) == [(b"wanted", 0)]
+    assert table.scan(b"", b"", 0, 1_000, 100) == ([], (b"over-09999", 0))
 
 
 @pytest.mark.slow
-def test_a_listing_does_not_look_at_what_has_moved_while_the_index_grows() -> None:
+def test_a_walk_does_not_look_at_what_has_moved_while_the_index_grows() -> None:
     """The time of 300,000 names half moved, against the time once all have moved."""
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
@@ -146,8 +156,8 @@ def test_a_listing_does_not_look_at_what_has_moved_while_the_index_grows() -> No
         for _ in range(0, count, 1_000):
             table.apply(batch([acquire(b"name-%d" % next(names), 1) for _ in range(1_000)], 0, 1))
         began = time.thread_time()
-        for limit in range(900, 1_000):
-            table.scan(b"", b"", 0, limit, 0)
+        for _ in range(10):
+            table.leases_of_client(b"x" * 16, b"")
         times.append(time.thread_time() - began)
     assert times[0] < 20 * times[1]
 

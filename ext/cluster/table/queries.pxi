@@ -20,7 +20,7 @@ cdef size_t memory_of(const Table *t) noexcept nogil:
            + index_slots(&t.rosters)) * sizeof(Slot)
         + t.record_bytes + t.record_count * content_head()
         + (<size_t>t.deadlines.page_count + t.session_ends.page_count) * sizeof(HeapPage)
-        + t.replies.room + t.events.room
+        + t.replies.room + t.events.room + t.listing.leaf_count * sizeof(Leaf)
     )
 
 
@@ -100,7 +100,7 @@ cdef inline int compare_text(const Text *a, const Text *b) noexcept nogil:
     return -1 if a.size < b.size else (1 if a.size > b.size else 0)
 
 
-# The name or key of a block. Listings go by it.
+# The name or key of a block. Walks through an index go by it.
 ctypedef Text (*TextAt)(const Arena *a, uint32_t ref) noexcept nogil
 
 
@@ -113,7 +113,7 @@ cdef Text key_at(const Arena *a, uint32_t ref) noexcept nogil:
 
 
 cdef inline int compare_names(const Arena *a, TextAt text_at, const Slot *slot, const Text *name) noexcept nogil:
-    """Compare the name in a slot with one whose hash is set, in the order of listings: by hash, then by name."""
+    """Compare the name in a slot with one whose hash is set, in the order of walks: by hash, then by name."""
     cdef Text found
     if slot.hash != name.hash:
         return 1 if slot.hash > name.hash else -1
@@ -165,43 +165,6 @@ cdef uint32_t next_name(const Index *x, const Arena *a, TextAt text_at, Text *na
     name[0] = text_at(a, found.ref)
     name.hash = found.hash
     return found.ref
-
-
-cdef struct Page:
-    uint32_t *refs
-    uint32_t size
-    uint32_t limit
-    Text name    # the listing continues after this name and slot
-    int64_t slot
-    bint more
-
-
-cdef void collect_page(const Table *t, const Text *prefix, int64_t now, Page *p) noexcept nogil:
-    """Collect live leases of names that begin with ``prefix``, in the order of hashes, but look at no more than PAGE_LOOKS names."""
-    cdef Slot *head = find_name(t, &p.name) if p.name.size else NULL
-    cdef uint32_t ref = head.ref if head != NULL else 0
-    cdef uint32_t looks = PAGE_LOOKS
-    cdef const Lease *l
-    while True:
-        if p.name.size < prefix.size or memcmp(p.name.at, prefix.at, prefix.size) != 0:
-            ref = 0
-        while ref:
-            l = lease_at(&t.arena, ref)
-            if l.slot > p.slot and ends_at(t, l) > now:
-                if p.size == p.limit:
-                    return
-                p.refs[p.size] = ref
-                p.size += 1
-                p.slot = l.slot
-            ref = l.sibling
-        if looks == 0:
-            return
-        looks -= 1
-        ref = next_name(&t.names, &t.arena, name_at, &p.name)
-        p.slot = -1
-        if ref == 0:
-            p.more = False
-            return
 
 
 cdef tuple client_page(const Table *t, const uint8_t *key, Text *name):

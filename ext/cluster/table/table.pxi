@@ -18,6 +18,18 @@ cdef struct Limits:
 
 
 cdef struct Saving
+cdef struct Leaf
+
+
+cdef struct Listing:
+    # See listing.pxi.
+    int64_t until       # when it is dropped; 0: it is not kept
+    Leaf **leaves
+    uint32_t leaf_count
+    bint whole          # if not, it has been through the index of names as far as the last name
+    uint32_t last_hash
+    uint32_t last_size
+    uint8_t last_name[NAME_MAX_BYTES]
 
 
 cdef struct Table:
@@ -55,6 +67,7 @@ cdef struct Table:
     Index rosters           # name -> its roster of candidates
     Heap deadlines
     Heap session_ends
+    Listing listing
     Buffer replies
     Buffer events
     Saving *savings         # snapshots that are being made
@@ -73,6 +86,7 @@ cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nog
 
 cdef void drop_table(Table *t) noexcept nogil:
     drop_contents(t)
+    drop_listing(&t.listing)
     drop_index(&t.keys)
     drop_index(&t.writes)
     drop_index(&t.rosters)

@@ -64,5 +64,4 @@ class Snapshots:
         return self._clock() - self._leases.taken_at
 
     async def _list(self) -> list[LeaseInfo]:
-        found = [lease async for lease in self._coordinator.leases()]
-        return sorted(found, key=lambda lease: (lease.name, lease.slot))
+        return [lease async for lease in self._coordinator.leases()]

@@ -1,0 +1,174 @@
+# The leases in the order of name and slot, for listings. Included by _table.pyx.
+#
+# Keeping this order would cost each grant more than the grant itself. So it exists only on a node that is asked for listings. The first pages
+# build it in steps, grants and ends keep it right, and it goes a minute after the last page. It is no part of the state: to drop it is always
+# safe.
+#
+# It is a sorted list of short, sorted lists of references, as in Python's sortedcontainers. No leaf is empty.
+
+
+cdef enum:
+    LEAF_LEASES = 254
+    SORT_LOOKS = 1000
+    LISTING_KEPT_MS = 60000
+    LEAF_MEAN_MIN = 8  # leaves never merge: with fewer leases in each, the order is built again
+
+
+cdef struct Leaf:
+    uint32_t size
+    uint32_t refs[LEAF_LEASES]
+
+
+cdef struct Place:
+    uint32_t leaf
+    uint32_t at
+
+
+cdef inline bint is_after(const Table *t, uint32_t ref, const Text *name, int64_t slot) noexcept nogil:
+    cdef const Lease *l = lease_at(&t.arena, ref)
+    cdef Text own = name_of(l)
+    cdef int order = compare_text(&own, name)
+    return order > 0 or (order == 0 and l.slot > slot)
+
+
+cdef Place place_after(const Table *t, const Text *name, int64_t slot) noexcept nogil:
+    """The place right behind the last lease that is not after this name and slot, in that lease's leaf. (0, 0) if there is no such lease."""
+    cdef Place p = Place(0, 0)
+    cdef uint32_t end = t.listing.leaf_count
+    cdef uint32_t middle
+    if end == 0:
+        return p
+    while end - p.leaf > 1:
+        middle = (p.leaf + end) // 2
+        if is_after(t, t.listing.leaves[middle].refs[0], name, slot):
+            end = middle
+        else:
+            p.leaf = middle
+    end = t.listing.leaves[p.leaf].size
+    while p.at < end:
+        middle = (p.at + end) // 2
+        if is_after(t, t.listing.leaves[p.leaf].refs[middle], name, slot):
+            end = middle
+        else:
+            p.at = middle + 1
+    return p
+
+
+cdef bint is_listed(const Table *t, uint32_t ref, Place *behind) noexcept nogil:
+    cdef Text name = name_of(lease_at(&t.arena, ref))
+    behind[0] = place_after(t, &name, lease_at(&t.arena, ref).slot)
+    return behind.at != 0 and t.listing.leaves[behind.leaf].refs[behind.at - 1] == ref
+
+
+cdef bint add_leaf(Listing *x, uint32_t at) noexcept nogil:
+    """A new leaf, with the second half of the full one before it, if there is one. False: no memory."""
+    cdef void *grown = realloc(x.leaves, (x.leaf_count + 1) * sizeof(Leaf *))
+    if grown == NULL:
+        return False
+    x.leaves = <Leaf **>grown
+    cdef Leaf *leaf = <Leaf *>calloc(1, sizeof(Leaf))
+    if leaf == NULL:
+        return False
+    memmove(x.leaves + at + 1, x.leaves + at, (x.leaf_count - at) * sizeof(Leaf *))
+    x.leaves[at] = leaf
+    x.leaf_count += 1
+    if at:
+        leaf.size = x.leaves[at - 1].size = LEAF_LEASES // 2
+        memcpy(leaf.refs, x.leaves[at - 1].refs + leaf.size, leaf.size * sizeof(uint32_t))
+    return True
+
+
+cdef void list_lease(Table *t, uint32_t ref) noexcept nogil:
+    """Put a lease into the order, if that is kept and does not have it. Without memory the order is dropped."""
+    cdef Listing *x = &t.listing
+    cdef Place p
+    if x.until == 0 or is_listed(t, ref, &p):
+        return
+    if x.leaf_count == 0 or x.leaves[p.leaf].size == LEAF_LEASES:
+        if not add_leaf(x, p.leaf + 1 if x.leaf_count else 0):
+            drop_listing(x)
+            return
+        is_listed(t, ref, &p)
+    cdef Leaf *leaf = x.leaves[p.leaf]
+    memmove(leaf.refs + p.at + 1, leaf.refs + p.at, (leaf.size - p.at) * sizeof(uint32_t))
+    leaf.refs[p.at] = ref
+    leaf.size += 1
+
+
+cdef void unlist_lease(Table *t, uint32_t ref) noexcept nogil:
+    """Call this before a lease is freed."""
+    cdef Listing *x = &t.listing
+    cdef Place p
+    if x.until == 0 or not is_listed(t, ref, &p):
+        return
+    cdef Leaf *leaf = x.leaves[p.leaf]
+    memmove(leaf.refs + p.at - 1, leaf.refs + p.at, (leaf.size - p.at) * sizeof(uint32_t))
+    leaf.size -= 1
+    if leaf.size == 0:
+        free(leaf)
+        x.leaf_count -= 1
+        memmove(x.leaves + p.leaf, x.leaves + p.leaf + 1, (x.leaf_count - p.leaf) * sizeof(Leaf *))
+
+
+cdef void drop_listing(Listing *x) noexcept nogil:
+    cdef uint32_t i
+    for i in range(x.leaf_count):
+        free(x.leaves[i])
+    free(x.leaves)
+    memset(x, 0, sizeof(Listing))
+
+
+cdef inline void drop_stale_listing(Table *t) noexcept nogil:
+    if t.listing.until and (t.listing.until <= t.time_ms or t.listing.leaf_count > 1 + t.lease_count // LEAF_MEAN_MIN):
+        drop_listing(&t.listing)
+
+
+cdef int sort_some(Table *t) except -1:
+    """Put the next SORT_LOOKS leases of the index of names into the order, and the rest of the last one's name."""
+    cdef Listing *x = &t.listing
+    cdef Text name = Text(&x.last_name[0], x.last_size, x.last_hash)
+    cdef uint32_t looks = 0
+    cdef uint32_t ref
+    while looks <= SORT_LOOKS and not x.whole:
+        ref = next_name(&t.names, &t.arena, name_at, &name)
+        x.whole = ref == 0
+        while ref:
+            list_lease(t, ref)
+            if x.until == 0:
+                raise MemoryError("no memory to sort the leases; the table is unchanged")
+            ref = lease_at(&t.arena, ref).sibling
+            looks += 1
+    memmove(x.last_name, name.at, name.size)
+    x.last_size = name.size
+    x.last_hash = name.hash
+    return 0
+
+
+cdef tuple lease_page(Table *t, const Text *prefix, Text name, int64_t slot, int64_t limit, int64_t now):
+    """See ``LeaseTable.scan``."""
+    cdef Listing *x = &t.listing
+    cdef uint32_t looks = PAGE_LOOKS
+    cdef uint32_t ref
+    cdef const Lease *l
+    cdef list rows = []
+    x.until = min(now, <int64_t>STAMP_MAX_MS) + LISTING_KEPT_MS
+    sort_some(t)
+    if not x.whole:
+        return rows, (bytes_of(&name), slot)
+    cdef Place p = place_after(t, prefix, -1) if compare_text(&name, prefix) < 0 else place_after(t, &name, slot)
+    while p.leaf < x.leaf_count:
+        if p.at == x.leaves[p.leaf].size:
+            p = Place(p.leaf + 1, 0)
+            continue
+        ref = x.leaves[p.leaf].refs[p.at]
+        l = lease_at(&t.arena, ref)
+        if l.name_size < prefix.size or memcmp(lease_text(l), prefix.at, prefix.size) != 0:
+            break
+        if looks == 0 or (len(rows) == limit and ends_at(t, l) > now):
+            return rows, (bytes_of(&name), slot)
+        if ends_at(t, l) > now:
+            rows.append(row_of(t, ref, now))
+        name, slot = name_of(l), l.slot
+        looks -= 1
+        p.at += 1
+    return rows, None
