@@ -20,7 +20,12 @@ QUEUED_MAX: Final = 10_000
 EXIT_S: Final = 1.5
 _OURS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
 
-_here = threading.local()
+
+class _Here(threading.local):
+    hurries = False
+
+
+_here = _Here()
 
 
 def log_in_background() -> None:
@@ -43,7 +48,7 @@ def _enabled(found: logging.Logger) -> Callable[[int], bool]:
     plain = found.isEnabledFor
 
     def enabled(level: int) -> bool:
-        if not getattr(_here, "hurries", False):
+        if not _here.hurries:
             return plain(level)
         return not found.disabled and found.manager.disable < level >= found.getEffectiveLevel()
 
@@ -52,7 +57,7 @@ def _enabled(found: logging.Logger) -> Callable[[int], bool]:
 
 def _goes_on(record: logging.LogRecord) -> bool:
     """A logger's filter: return whether the calling thread may call the handlers itself."""
-    return not getattr(_here, "hurries", False) or not _thread.submit(lambda: logging.getLogger(record.name).handle(record))
+    return not _here.hurries or not _thread.submit(lambda: logging.getLogger(record.name).handle(record))
 
 
 class BackgroundThread:
