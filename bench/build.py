@@ -1,4 +1,4 @@
-"""Compiles the load generator into ``build/bench/``, which is never committed, and runs it."""
+"""Compiles the programs in C into ``build/bench/``, which is never committed, and runs the load generator."""
 
 from __future__ import annotations
 
@@ -33,24 +33,28 @@ def compiler() -> str:
 
 
 def load_generator() -> Path:
-    """Path of the compiled load generator, built anew when a source or the compiler changed.
+    return compiled("loadgen")
+
+
+def compiled(name: str) -> Path:
+    """Path of the program of ``NAME.c``, built again when a source or the compiler changed.
 
     Raises:
         NoLoadGenerator: not on Linux, no compiler, or it does not compile.
     """
     if sys.platform != "linux":
-        raise NoLoadGenerator("the load generator uses epoll, which only Linux has")
+        raise NoLoadGenerator(f"{name} uses epoll, which only Linux has")
     cc = compiler()
-    sources = sorted([*HERE.glob("loadgen*.c"), *HERE.glob("loadgen*.h")])
+    sources = sorted(HERE.glob(f"{name}*.[ch]"))
     content = b"".join(path.read_bytes() for path in sources)
     key = hashlib.sha256(content + cc.encode() + " ".join(FLAGS).encode()).hexdigest()[:16]
-    target = ROOT / "build" / "bench" / f"loadgen-{key}"
+    target = ROOT / "build" / "bench" / f"{name}-{key}"
     if target.exists():
         return target
     target.parent.mkdir(parents=True, exist_ok=True)
     partial = target.with_suffix(f".{os.getpid()}")
     done = subprocess.run(
-        [cc, *FLAGS, str(HERE / "loadgen.c"), "-o", str(partial)], capture_output=True, text=True, check=False
+        [cc, *FLAGS, str(HERE / f"{name}.c"), "-o", str(partial)], capture_output=True, text=True, check=False
     )
     if done.returncode:
         raise NoLoadGenerator(f"{cc} failed:\n{done.stderr}")

@@ -99,7 +99,7 @@ def main() -> None:
             install.libraries()
             about = surroundings(PACKAGES)
             leaders = {}
-            for system in ("tenure", "tenure-fsync", *peers, "echo"):
+            for system in ("tenure", "tenure-fsync", *peers, "echo", "relay", "relay-fsync"):
                 say(f"starting {system}", sys.stderr)
                 (temporary / system).mkdir()
                 leaders[system] = stack.enter_context(SYSTEMS[system](temporary / system))

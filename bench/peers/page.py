@@ -33,6 +33,8 @@ SERVERS = {
     "etcd": "etcd",
     "zookeeper": "ZooKeeper",
     "echo": "echo, no lock",
+    "relay": "relay, no lock",
+    "relay-fsync": "relay with fsync",
 }
 
 

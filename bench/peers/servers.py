@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+from bench.build import compiled
 from bench.group import running_echo, running_group
 from bench.peers import install
 from tenure.testing import eventually, free_ports
@@ -75,6 +76,14 @@ def echo(directory: Path) -> Iterator[Leader]:
 
 
 @contextmanager
+def relay(directory: Path, durability: str) -> Iterator[Leader]:
+    (port,) = free_ports(1)
+    with ExitStack() as stack:
+        start(stack, [str(compiled("relay")), str(port), str(directory), durability], directory / "log")
+        yield partial(find, [f"127.0.0.1:{port}"], lambda address: ask(address, b"ping") == "ping")
+
+
+@contextmanager
 def redis(directory: Path) -> Iterator[Leader]:
     program = install.from_conda("redis-server", "redis-server")
     (port,) = free_ports(1)
@@ -130,6 +139,8 @@ SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
     "etcd": etcd,
     "zookeeper": zookeeper,
     "echo": echo,
+    "relay": partial(relay, durability="process"),
+    "relay-fsync": partial(relay, durability="fsync"),
 }
 
 

@@ -197,7 +197,8 @@ class Etcd:
 
 
 WIRES: dict[str, type[Any]] = {
-    "tenure": Tenure, "tenure-fsync": Tenure, "redis": Redis, "etcd": Etcd, "zookeeper": ZooKeeper, "echo": Echo,
+    "tenure": Tenure, "tenure-fsync": Tenure, "redis": Redis, "etcd": Etcd, "zookeeper": ZooKeeper,
+    "echo": Echo, "relay": Echo, "relay-fsync": Echo,
 }  # fmt: skip
 
 
