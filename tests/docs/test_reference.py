@@ -87,8 +87,7 @@ def test_the_page_of_log_events_has_every_event_and_no_other() -> None:
 
 
 def test_sentences_are_short() -> None:
-    # These pages are mostly tables of their own kind.
-    pages = set(markdown_files()) - {"docs/raft.md", "docs/scenarios.md", "CHANGELOG.md"}
+    pages = set(markdown_files())
     assert len(pages) > 20
     long = [f"{name}: {text}" for name in sorted(pages) for text in sentences(name) if len(WORD.findall(text)) > WORDS_MAX]
     assert not long, f"over {WORDS_MAX} words: {long}"
