@@ -28,6 +28,7 @@ BOUNDARIES = (
     "cluster/net/__init__.py",
     "cluster/storage/__init__.py",
     "cluster/raft/__init__.py",
+    "cluster/server/__init__.py",
     "ext/cluster/_table.pyx",
     "ext/cluster/_wire.pyx",
     "src/tenure/__init__.py",

@@ -1,7 +1,7 @@
 """The connections of clients: one per client, and fair turns for their requests.
 
 Frames on the hot path go straight into the batcher's queue. All other frames are answered one by one, in time slices: a thousand clients
-that ask in the same moment must not keep the raft leader from its peers for a thousand times as long as one.
+that ask at once must not keep the raft leader from its peers a thousand times as long.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Who waits for which name, in the order of arrival.
 
-A waiter stands in the queue of each of its names from its arrival on, even while its first attempt is under way, so that nobody
+A waiter stands in the queue of each of its names from its arrival on, even while its first attempt is under way. So nobody
 overtakes it. Only a waiter that is first in all of its queues is proposed, one at a time per name. A new raft leader starts with empty
 queues. Prior art: the queue of ZooKeeper's lock recipe, without its nodes to clean up.
 """

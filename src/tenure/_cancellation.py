@@ -93,7 +93,7 @@ class _Cancellations:
     """Tells a new cancellation from a repeated one.
 
     A cancel scope of anyio (so of Starlette and FastAPI, too) cancels its task in every turn of the loop until the task leaves the
-    scope, always with the same message. If each were passed on, the work's clean-up would be cut off at its first ``await``.
+    scope. The message is always the same. If each were passed on, the work's clean-up would be cut off at its first ``await``.
     """
 
     def __init__(self) -> None:

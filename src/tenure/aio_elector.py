@@ -59,7 +59,7 @@ class AsyncMixin(ElectorBase[Opt]):
         """Lead ``name`` for the length of an ``async with`` block: ``async with elector.leading("job") as lease:``.
 
         Arguments and errors are those of ``LeaderElector.leading``. If the lease is lost, the task is cancelled at its next ``await`` in
-        the block, and the block ends in ``LeaseLostError``, as a timeout of ``asyncio.timeout`` ends in ``TimeoutError``. With
+        the block. The block ends in ``LeaseLostError``, as a timeout of ``asyncio.timeout`` ends in ``TimeoutError``. With
         ``on_lost="signal"`` only ``lease.lost`` is set. On Python 3.10, another cancellation in the same turn of the loop cannot be told
         from this one.
         """

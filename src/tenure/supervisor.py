@@ -35,7 +35,7 @@ _calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", defaul
 def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
     """Which keys this process serves. All processes that see the same lists agree, and their shares differ by one key at most.
 
-    Each key goes to the process with the highest hash of both that has room left, so few keys move when a process comes or goes.
+    Each key goes to the process with the highest hash of both that has room left. So few keys move when a process comes or goes.
     Source: rendezvous hashing (Thaler and Ravishankar, 1998), with bounded loads.
     """
     wanted = sorted(keys)

@@ -1,6 +1,6 @@
 """APScheduler 3: start the same scheduler in many processes, and each job fires in one of them.
 
-APScheduler's own round hands a job out first and moves it on in the job store afterwards, so a process that dies in between leaves the same
+APScheduler's own round hands a job out first and moves it on in the job store afterwards. So a process that dies in between leaves the same
 time to the next one. The round here writes each time down under the lease's token before the job is handed out.
 """
 
