@@ -6,7 +6,7 @@ modules again after a change.
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from tenure.cluster.protocol.codes import Op, Outcome
 from tenure.cluster.protocol.limits import (
@@ -166,3 +166,8 @@ LOGGED: Final = frozenset(code for code in Op if code < Op.PING)
 
 NOT_FOR_CLIENTS: Final = frozenset({Op.EPOCH, Op.RAISE_LEVEL, Op.TICK, Op.INIT, Op.RESTORE})
 """Operations that only the raft leader itself proposes."""
+
+
+def arguments_of(operation: list[Any]) -> dict[str, Any]:
+    """Return the arguments of a well-formed operation by their names."""
+    return dict(zip(ARGUMENTS[operation[0]], operation[1:], strict=True))

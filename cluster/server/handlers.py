@@ -18,6 +18,7 @@ from tenure.cluster.protocol.limits import (
     RECORD_WRITES_QUEUED_MAX_BYTES,
     RECORDS_PAGE_MAX_BYTES,
 )
+from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
@@ -73,7 +74,7 @@ class RecordHandler:
             self._queued_bytes -= size
             status, *fields = unpack(reply)
             if status == Status.OK and fields[0]:
-                self._context.record_changes.add(fields[0], operation[2])
+                self._context.record_changes.add(fields[0], arguments_of(operation)["key"])
                 self._watches.events_added()
             self._context.reply(number, rid, reply)
 
@@ -145,7 +146,8 @@ def change_group(
     """Start one of ``GROUP_OPS``. Returns the reply, or None if ``reply`` gets it later."""
     if role != "admin":
         return replies.bad_request("changing the raft group needs the admin role")
-    code, member = operation[0], operation[1]
+    code, given = operation[0], arguments_of(operation)
+    member = given["member"]
     if member or code != Op.TRANSFER:
         try:
             member = str(Address.parse(member, what="member"))
@@ -164,5 +166,5 @@ def change_group(
     if code == Op.TRANSFER:
         log.transfer_leadership(member or None, done)
     else:
-        log.change_members(code == Op.MEMBER_ADD, member, operation[2], done)
+        log.change_members(code == Op.MEMBER_ADD, member, given["request"], done)
     return None

@@ -18,6 +18,7 @@ from tenure.cluster.protocol.limits import (
     WAITERS_LISTED_MAX,
     WAITERS_SHOWN_MAX,
 )
+from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.connections import ClientConnection
@@ -146,8 +147,8 @@ class RequestHandler:
             self.revocations += 1
         to_check = 0
         if acquisition:
-            acq_id, wanted = operation[1:3]
-            names = wanted if code == Op.ACQUIRE_ALL else [wanted]
+            given = arguments_of(operation)
+            acq_id, names = given["acq_id"], given["names"] if "names" in given else [given["name"]]
             if any(map(self._waits.queues.length, names)) and not self._waits.holds(acq_id, names):
                 return self._waits.turn_away(client.number, rid, acq_id, names, pack(operation))
             if code == Op.ACQUIRE_ALL:

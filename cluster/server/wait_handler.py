@@ -15,6 +15,7 @@ from tenure.cluster.protocol.limits import (
     WAITERS_MAX,
     WAITERS_MAX_BYTES,
 )
+from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Answered
 from tenure.cluster.server.connections import ClientConnection
@@ -46,8 +47,8 @@ class WaitHandler:
 
     def wait(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
         _, wait_ms, acquisition = operation
-        code, acq_id, wanted, _, max_leaders, _, _, node_id, *_ = acquisition
-        names = (wanted,) if code == Op.ACQUIRE else tuple(wanted)
+        given = arguments_of(acquisition)
+        acq_id, names = given["acq_id"], tuple(given["names"]) if "names" in given else (given["name"],)
         packed = pack(acquisition)
         if len(set(names)) != len(names):
             return replies.bad_request("names are given twice")
@@ -62,9 +63,9 @@ class WaitHandler:
             return replies.bad_request("this acquisition waits already")
         until = self._context.env.clock() + min(wait_ms, 1 << 40) / 1000.0
         # The table refuses a limit that is out of range. Until then it must fit into the table's queries.
-        limit = min(max_leaders, MAX_LEADERS_MAX)
+        limit = min(given["max_leaders"], MAX_LEADERS_MAX)
         client_id = client.connection.hello.incarnation
-        waiter = Waiter(client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=node_id)
+        waiter = Waiter(client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=given["node_id"])
         self.queues.arrive(waiter)
         overloaded = None if waiter.proposed else self._after_flight(lambda: self._find_older_copy(waiter))
         if overloaded is not None:
