@@ -1,4 +1,7 @@
-"""The client: coordinators, leases, and the way to the raft leader."""
+"""The client: coordinators, leases, and the way to the raft leader.
+
+Knows: the protocol, connections, this process's clock. Must not know: Raft, the storage, the server, electors.
+"""
 
 from tenure.cluster.client.connect import connect as connect
 from tenure.cluster.client.connect import connect_async as connect_async

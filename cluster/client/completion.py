@@ -53,7 +53,7 @@ def read_completion(name: str, record: Record | None) -> Completion | None:
     """None: it was not done yet.
 
     Raises:
-        CoordinationError: there is a record, but not one of ours. Whether it was done is not known.
+        CoordinationError: there is a record, but tenure did not write it. Whether it was done is not known.
     """
     if record is None:
         return None

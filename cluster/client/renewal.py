@@ -1,6 +1,6 @@
 """Renewal: one session for each lease time, renewed by one request, however many leases hang on it.
 
-A session is renewed from a third of its lease time on, while a lease hangs on it or an acquisition that will join it waits in line. An idle
+A session is renewed from a third of its lease time on, while a lease or a waiting acquisition needs it. An idle
 session is left to expire. Its deadline moves only with replies whose count of revoked leases is the known one. Another count means that a
 lease has left the session. Then every lease is checked by itself, and the new deadline counts for those that are still there.
 """

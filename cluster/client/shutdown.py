@@ -56,7 +56,7 @@ class Shutdown(ExitHook):
     def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
         """Start to close. ``done`` runs on the I/O thread when the client has stopped. Returns False if it has stopped already.
 
-        The client refuses new calls, sets ``lost`` for its holders (unless ``tell`` is False), waits for them for at most ``limit_s``
+        The client refuses new calls and sets ``lost`` for its holders, unless ``tell`` is False. It waits for them for at most ``limit_s``
         seconds, sends what is left to send, and stops. Leases that are still held then run out by themselves. If several callers close,
         the first limit to pass counts for all.
         """

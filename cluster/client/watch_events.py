@@ -50,7 +50,7 @@ class WatchGap:
     """The nodes no longer know some events, so you missed them. List the leases again with ``leases``.
 
     A node keeps only the newest events. It also loses older ones when it loads a snapshot, and when the raft group is restored or formed
-    anew.
+    again.
 
     Attributes:
         after: the number of the last event that you got.

@@ -1,7 +1,4 @@
-"""What all electors share: the coordinator, the options, names and tenants.
-
-Knows: options, how a tenant's names are stored. Must not know: actions, threads, event loops.
-"""
+"""What all electors share: the coordinator, the options, names and tenants."""
 
 from __future__ import annotations
 

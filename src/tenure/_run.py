@@ -1,8 +1,5 @@
 """One run of an action under a lease: what may happen next, and what its end means to the caller.
 
-Knows: the steps of a run (granted, begun, ended, lost, given up) and the rules below. Must not know: how a lease is acquired or
-released, threads, event loops, clocks.
-
 Every form of elector reports its steps here and asks here, so a rule that holds in one form holds in all of them. The rules have the
 numbers of the contract of ``run_if_leader``:
 

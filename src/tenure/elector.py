@@ -1,7 +1,6 @@
 """Blocking electors: the action runs in the calling thread.
 
-Knows: the order acquire, run, release, and that a signal handler may raise between any two instructions. Must not know: what the end
-of a run means (``_run``), names and options (``_elector_base``).
+A signal handler may raise between any two instructions of acquire, run and release. ``_run`` decides what the end of a run means.
 """
 
 from __future__ import annotations
