@@ -14,6 +14,8 @@ import pytest
 import tenure
 from tenure.cluster.cli import bench, main
 from tests.cli.support_cli import start
+from tests.docs.markdown import at_ports, typed
+from tests.docs.support_terminals import ports_of
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -30,9 +32,10 @@ def measured(
 ) -> Any:
     """Run a short measurement, and return what it prints."""
     monkeypatch.setattr(bench, "STAGE_S", 0.3)
+    program, *words = at_ports(typed("docs/cli.md", "tenure bench"), ports_of(group)).split()
 
     def run(*options: str) -> str:
-        assert main.run(["bench", "--connect", group.endpoints, *options], prog="tenure") == 0
+        assert main.run([*words, *options], prog=program) == 0
         return capsys.readouterr().out
 
     return run

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from tests.docs.not_run import BEGINNINGS
 from tests.house import committed_files, project_files, read
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
@@ -21,6 +23,12 @@ class Block:
     line: int
     language: str
     text: str
+
+    @property
+    def to_run(self) -> str:
+        """The text without the lines of ``not_run.py``. A YAML document counts as one line."""
+        text = textwrap.dedent(self.text)
+        return "\n".join(line for line in ([text] if self.language == "yaml" else text.splitlines()) if not line.startswith(BEGINNINGS))
 
 
 def markdown_files() -> list[str]:
@@ -46,6 +54,13 @@ def blocks(name: str) -> Iterator[Block]:
     text = read(name)
     for found in FENCE.finditer(text):
         yield Block(name, text.count("\n", 0, found.start()) + 1, found.group(1), found.group(2))
+
+
+def typed(name: str, piece: str) -> str:
+    """The one block of a page that contains ``piece``. Run all of it. Write both arguments out: test_blocks.py looks for them."""
+    found = [block for block in blocks(name) if block.language != "python" and piece in " ".join(block.text.split())]
+    assert len(found) == 1, f"{len(found)} blocks of {name} contain {piece!r}"
+    return found[0].to_run
 
 
 def examples(name: str) -> dict[str, str]:

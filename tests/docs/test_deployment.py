@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import urllib.error
@@ -20,8 +21,8 @@ import pytest
 from tenure.cluster.cli.main import actions_of, make_parser
 from tenure.cluster.cli.node import read_config
 from tests.cli.support_cli import environ, start, tenure
-from tests.docs.markdown import at_ports, blocks
-from tests.docs.test_examples import ports_of
+from tests.docs.markdown import at_ports, typed
+from tests.docs.support_terminals import Reader, needs, ports_of
 from tests.house import ROOT, files, read
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
@@ -144,7 +145,9 @@ def repairs(directory: Path, addresses: dict[str, str]) -> Iterator[Callable[[],
     (directory / "tenure").write_text(f'#!/bin/sh\nexec {sys.executable} -m tenure "$@"\n')
     for name in ("kubectl", "tenure"):
         (directory / name).chmod(0o755)
-    peers, restore, recover = (block.text for block in blocks("docs/deployment.md") if re.search(r"\$peers|\bpeers=", block.text))
+    peers = typed("docs/deployment.md", "peers=") + "\n"
+    restore = typed("docs/deployment.md", "snapshot restore")
+    recover = typed("docs/deployment.md", "tenure recover") + "\n"
     environment = {**environ(), "PATH": f"{directory}:{os.environ['PATH']}"}
     for script in (restore, recover + restore.replace("for n in 0 1 2", "for n in 1 2")):
 
@@ -220,15 +223,18 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
 
 def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends_a_mail(secrets: Path, tmp_path: Path) -> None:
     """The lines of docs/cron.md, in the environment that cron gives them."""
-    program, job = tmp_path / "tenure", tmp_path / "job"
+    program, job = tmp_path / "program", tmp_path / "job"
     program.write_text(f'#!/bin/sh\nPYTHONPATH={environ()["PYTHONPATH"]} exec {sys.executable} -m cluster "$@"\n')
     job.write_text(f"#!/bin/sh\necho done; echo $TENURE_NAME >> {tmp_path}/ran\n")
     for path in (program, job):
         path.chmod(0o755)
-    page = "".join(block.text for block in blocks("docs/cron.md"))
+    (tmp_path / "etc").mkdir()
+    shutil.copy(secrets, tmp_path / "client.secrets")
+    crontab = typed("docs/cron.md", "30 4 *") + "\n" + typed("docs/cron.md", "30 4,5 *")
+    page = "\n\n".join([typed("docs/cron.md", "install"), crontab, typed("docs/cron.md", "--history")])
     here = {
         PROGRAM: program,
-        "/etc/tenure/client.secrets": secrets,
+        "/etc/tenure": tmp_path / "etc",
         "/usr/local/bin/nightly-report": job,
         "tenure-1:": "127.0.0.1:",
         "tenure-2:7101": "127.0.0.1:7102",
@@ -239,9 +245,13 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
     for old, new in here.items():
         assert old in page
         page = page.replace(old, str(new))
-    lines = re.findall(r"^30 \S+ \* \* \* (.*)$", page, re.MULTILINE)
+    before, crontab, history = page.split("\n\n")
+    lines = re.findall(r"^30 \S+ \* \* \* (.*)$", crontab, re.MULTILINE)
     assert len(lines) == 2
-    with NodeGroup(tmp_path, options=["--secret-file", str(secrets)], secret=secrets.read_text()) as group:
+    group = NodeGroup(tmp_path, options=["--secret-file", str(secrets)], secret=secrets.read_text())
+    with group, Reader(tmp_path, ports_of(group), PATH="/usr/bin:/bin") as reader:
+        assert reader.run(before) == "it works\n"
+        assert (tmp_path / "etc/client.secrets").stat().st_mode & 0o777 == 0o600
         for number, line in enumerate(lines, 1):
             command = ["/bin/sh", "-c", at_ports(line, ports_of(group))]
             # One after the other, as with clocks that differ.
@@ -251,3 +261,14 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
                 )
                 assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
             assert len((tmp_path / "ran").read_text().splitlines()) == number
+        assert reader.run(history).count("completed") == 1
+
+
+def test_the_job_calls_its_dead_mans_switch_and_does_not_fail_with_it(tmp_path: Path) -> None:
+    needs("curl")
+    with socket.create_server(("127.0.0.1", 0)) as service, Reader(tmp_path, no_proxy="*") as reader:
+        service.settimeout(30)
+        job = reader.start(typed("docs/cron.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}"))
+        with service.accept()[0] as call:
+            assert call.recv(1000).startswith(b"GET /YOUR-ID ")
+        assert job.process.wait(30) == 0

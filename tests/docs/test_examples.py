@@ -1,4 +1,4 @@
-"""The programs of README run as they stand; only their ports are moved to free ones."""
+"""The programs and lines of README run as they stand; only their ports are moved to free ones."""
 
 from __future__ import annotations
 
@@ -7,16 +7,13 @@ import sys
 from pathlib import Path
 
 from tests.cli.support_cli import environ
-from tests.docs.markdown import at_ports, examples, markdown_files
+from tests.docs.markdown import at_ports, examples, markdown_files, typed
+from tests.docs.support_terminals import Reader, ports_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
 EXAMPLES = examples("README.md")
-
-
-def ports_of(group: NodeGroup) -> list[int]:
-    return [int(node.address.rpartition(":")[2]) for node in group.nodes]
 
 
 def test_every_example_is_run_here() -> None:
@@ -48,6 +45,15 @@ def run_example(name: str, ports: list[int], directory: Path) -> str:
 def test_the_asyncio_program_leads(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tokens = [int(run_example("asyncio", ports_of(tenure_group), tmp_path).rpartition("refreshed under token ")[2]) for _ in range(2)]
     assert tokens[0] < tokens[1]
+
+
+def test_the_backup_runs_once(tenure_group: NodeGroup, tmp_path: Path) -> None:
+    tenure_group.start()
+    with Reader(tmp_path, ports_of(tenure_group)) as reader:
+        reader.save("backup.sh", "#!/bin/sh\necho saved")
+        lock = typed("README.md", "tenure lock")
+        assert "saved" in reader.run(lock)
+        assert "saved" not in reader.run(lock, status=75)
 
 
 def test_the_embedded_schedule_runs_each_time_once_and_outlives_an_outage(tmp_path: Path) -> None:

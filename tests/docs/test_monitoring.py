@@ -7,9 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import tenure
 from tenure.cluster import metrics
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples, rows
+from tests.docs.markdown import examples, rows, typed
+from tests.docs.support_terminals import Reader
+from tests.support import eventually
+from tests.system.support_metrics import scrape
 
 PAGE = "docs/monitoring.md"
 WORKER = """
@@ -27,6 +31,15 @@ def test_every_metric_of_a_node_is_on_the_page() -> None:
     documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Metrics of a node")))
     served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
     assert sorted(documented) == sorted(served)
+
+
+def test_the_node_of_the_page_shows_who_leads(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        node, page, _ = (f"127.0.0.1:{port}" for port in reader.ports)
+        reader.start(typed("docs/monitoring.md", "tenure node").replace("127.0.0.1:9101", page))
+        with tenure.connect(node, timeout=30) as coordinator, tenure.LeaderElector(coordinator).leading("nightly-report"):
+            eventually(lambda: scrape(page).get(("leading", "nightly-report")) == 1, 20.0, "the holder is counted")
+            assert scrape(page)["leading", "poll"] == 0
 
 
 def test_the_page_of_a_server_adds_up_its_workers(tmp_path: Path) -> None:

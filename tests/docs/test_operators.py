@@ -11,9 +11,10 @@ import pytest
 
 from tenure import connect
 from tests.cli.support_cli import start, tenure
-from tests.docs.markdown import at_ports, blocks
+from tests.docs.markdown import at_ports, blocks, typed
 from tests.support_cluster import free_ports
 
+PAGES = ("cli", "operations")
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 # All nodes are on one machine, nobody holds the name, and ``recover`` waits for ``--yes``.
 WARNS = ("tenure doctor", "tenure revoke", "tenure recover --listen 127.0.0.1:7101 --single\n")
@@ -27,10 +28,6 @@ class Operator(ExitStack):
         self._directory = directory
         self._ports = free_ports(5)
         self._running: set[str] = set()
-
-    def start_nodes(self, *numbers: int) -> None:
-        for number in numbers:
-            self.type(f"tenure node --listen 127.0.0.1:710{number} --peers {NODES}")
 
     def wait_for_a_leader(self) -> None:
         with connect(at_ports(NODES, self._ports), timeout=30) as coordinator:
@@ -49,19 +46,20 @@ class Operator(ExitStack):
         assert done.returncode == 0 or (f"{line}\n".startswith(WARNS) and done.returncode == 1), (line, done)
 
 
-@pytest.mark.parametrize("page", ["cli", "operations"])
+@pytest.mark.parametrize("page", PAGES)
 def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
     lines = [line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()]
     assert lines
     (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
     data, old = tmp_path / "tenure-data", tmp_path / "old"
     with Operator(tmp_path) as operator:
-        operator.start_nodes(1, 2, 3)
+        for line in typed("README.md", "tenure node").splitlines():
+            operator.type(line)
         operator.wait_for_a_leader()
         for line in lines:
             # What the text around the line asks for.
             if "members add" in line:
-                operator.start_nodes(4)
+                operator.type(f"tenure node --listen 127.0.0.1:7104 --peers {NODES}")
             elif "restore" in line and not old.exists():
                 operator.close()
                 data.rename(old)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, typed
 from tests.support import eventually
 from tests.support_cluster import free_ports
 
@@ -36,7 +36,7 @@ def test_the_application_runs_its_job_under_rising_tokens(
     options = [*(["--preload"] if preload else []), "--bind", f"unix:{directory}/http.sock"]
     with log.open("wb") as output:
         server = subprocess.Popen(
-            [sys.executable, "-m", "gunicorn", *options, "app:app"],
+            [sys.executable, "-m", *typed("docs/prefork.md", "gunicorn").split(), *options],
             cwd=directory,
             env=environ({"HOME": str(directory)}),
             stdout=output,

@@ -2,48 +2,36 @@
 
 from __future__ import annotations
 
-import re
-import shutil
 import stat
-import subprocess
-import sys
 from pathlib import Path
 
-import pytest
-
 from tenure.cluster.net.secrets import parse_secrets
-from tenure.cluster.net.tls import Tls
-from tests.certificates import options
-from tests.cli.support_cli import environ
-from tests.docs.markdown import at_ports, examples
-from tests.docs.test_examples import ports_of
-from tests.house import read
-from tests.support_cluster import NodeGroup
-
-PAGE = "docs/security.md"
+from tests.docs.markdown import examples, typed
+from tests.docs.support_terminals import Reader, needs
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="the page's commands use openssl")
-def test_the_page_makes_files_that_nodes_and_clients_can_use(tmp_path: Path) -> None:
-    for block in re.findall(r"^```sh\n(.*?)^```", read(PAGE), re.S | re.M):
-        subprocess.run(["sh", "-e", "-c", block], cwd=tmp_path, check=True, timeout=60)
+def check_files(tmp_path: Path) -> None:
     made = {path.name for path in tmp_path.iterdir()}
     assert made >= {"ca.pem", "node.pem", "node.key", "client.pem", "client.key", "client.secrets", "operator.secrets"}
     assert stat.S_IMODE((tmp_path / "node.secrets").stat().st_mode) == 0o600
     secrets = {name: parse_secrets((tmp_path / f"{name}.secrets").read_bytes(), name) for name in ("client", "operator")}
     assert [secrets["operator"].named(role) for role in ("peer", "client", "admin")] == [False, True, True]
-    node, client = (Tls(*(str(tmp_path / name) for name in (f"{who}.pem", f"{who}.key", "ca.pem"))) for who in ("node", "client"))
-    secured = ["--secret-file", str(tmp_path / "node.secrets"), *options(node), "--durability", "process"]
-    with NodeGroup(tmp_path, options=secured, secret=secrets["client"], tls=client) as group:
-        program = tmp_path / "example.py"
-        program.write_text(at_ports(examples(PAGE)["tls-client"], ports_of(group)))
-        result = subprocess.run(
-            [sys.executable, "-W", "error", str(program)],
-            cwd=tmp_path,
-            env=environ(),
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-    assert (result.returncode, result.stdout, result.stderr) == (0, "I lead, and nobody listens\n", "")
+
+
+def test_the_page_makes_files_that_nodes_and_clients_can_use(tmp_path: Path) -> None:
+    needs("openssl")
+    with Reader(tmp_path, TENURE_TIMEOUT="30") as reader:
+        reader.run(typed("docs/security.md", "umask"))
+        reader.run(typed("docs/security.md", "openssl req"))
+        check_files(tmp_path)
+        node, lock = typed("docs/security.md", "tenure node").splitlines()
+        reader.start(node)
+        reader.start(node.replace("7101", "7102", 1))
+        # The third node has its files as in Kubernetes. The group forms only with all three.
+        reader.run("cp node.pem tls.crt; cp node.key tls.key; cp ca.pem ca.crt")
+        mounted = typed("docs/deployment.md", "--tls-cert").replace("/etc/tenure-tls/", "").replace("\n", " ")
+        reader.start(node.replace("7101", "7103", 1).partition("--tls-")[0] + mounted)
+        reader.save("backup.sh", "#!/bin/sh\necho saved")
+        assert "saved" in reader.run(lock)
+        reader.save("example.py", examples("docs/security.md")["tls-client"])
+        assert reader.run("python -W error example.py") == "I lead, and nobody listens\n"

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import markdown_files
+from tests.docs.markdown import blocks, markdown_files, typed
+from tests.docs.support_terminals import Reader
 from tests.house import ROOT, read
 
 pytestmark = pytest.mark.fast
@@ -20,7 +21,9 @@ COMMAND = re.compile(r"`((?:python -m )?pytest [^`]*|python -m tests\.[^`]*)`")
 
 def commands() -> list[tuple[str, list[str]]]:
     """(document, words) of each."""
-    return [(name, shlex.split(found)) for name in markdown_files() for found in COMMAND.findall(read(name))]
+    texts = [(name, read(name)) for name in markdown_files()]
+    texts += [(name, f"`{line}`") for name, _ in texts for block in blocks(name) for line in block.text.splitlines()]
+    return [(name, shlex.split(found, comments=True)) for name, text in texts for found in COMMAND.findall(text)]
 
 
 def _marks_long(node: ast.AST) -> bool:
@@ -84,3 +87,11 @@ def test_every_command_runs_something() -> None:
 def test_a_command_that_runs_nothing_is_found(command: str, text: str) -> None:
     found = objection(shlex.split(command))
     assert text in found if text else not found
+
+
+@pytest.mark.slow
+def test_one_run_of_the_raft_simulation_prints_its_log_and_its_result(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        *log, result = reader.run(typed("docs/raft.md", "tests.raft.sim")).splitlines()
+    assert log
+    assert re.fullmatch(r"[1-9]\d* acknowledged, [1-9]\d* elections", result)

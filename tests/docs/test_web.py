@@ -1,14 +1,16 @@
-"""The application of docs/web.md serves the page under its own path."""
+"""The command and the application of docs/web.md serve the page."""
 
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.docs.markdown import examples
-from tests.support_cluster import NodeGroup
+from tests.docs.markdown import examples, typed
+from tests.docs.support_terminals import Reader, ports_of, the_one_of
+from tests.support_cluster import NodeGroup, free_ports
 
 pytest.importorskip("fastapi")
 httpx = pytest.importorskip("httpx")
@@ -29,3 +31,14 @@ def test_the_mounted_page_asks_for_its_password(tenure_group: NodeGroup, monkeyp
     with names["coordinator"]:
         assert asyncio.run(status("look")) == 200
         assert asyncio.run(status("guess")) == 401
+
+
+def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_path: Path) -> None:
+    tenure_group.start()
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with Reader(tmp_path, ports_of(tenure_group)) as reader, httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client:
+        the_one_of([reader.start(typed("docs/web.md", "tenure web") + f" --listen {address}")], "the page is")
+        url = f"http://{address}/api/overview"
+        for role, password in (("viewer", "look"), ("admin", "act")):
+            assert client.get(url, auth=(role, password)).json()["role"] == role
+        assert client.get(url, auth=("admin", "guess")).status_code == 401

@@ -1,4 +1,4 @@
-"""``tenure once`` as the entry point of replicas: alembic and PostgreSQL are real.
+"""``tenure once`` as the entry point of replicas: alembic, gunicorn and PostgreSQL are real.
 
 Knows: alembic's command, SQL, processes. Must not know: how ``once`` works.
 """
@@ -6,11 +6,10 @@ Knows: alembic's command, SQL, processes. Must not know: how ``once`` works.
 from __future__ import annotations
 
 import os
-import shlex
+import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,9 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.support_cli import environ
+from tests.docs.markdown import typed
+from tests.docs.support_terminals import Reader, Terminal, ports_of, the_one_of
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
+from tests.system.support_metrics import fetch
 
 pytest.importorskip("alembic")
 psycopg = pytest.importorskip("psycopg")
@@ -51,7 +52,12 @@ APPLICATION = """
 import os, psycopg
 
 with psycopg.connect(os.environ["DATABASE"].replace("+psycopg", "")) as connection:
-    print("started with", connection.execute("SELECT count(*) FROM orders").fetchone()[0], "orders")
+    orders = connection.execute("SELECT count(*) FROM orders").fetchone()[0]
+
+
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return [b"started with %d orders" % orders]
 """
 
 
@@ -96,39 +102,35 @@ class Replicas:
     """Start as a container would: first the migration, then the application."""
 
     def __init__(self, group: NodeGroup, database: str, directory: Path) -> None:
-        self._group, self._database, self.directory = group, database, directory
-        (directory / "migrations" / "versions").mkdir(parents=True)
-        (directory / "alembic.ini").write_text("[alembic]\nscript_location = migrations\n")
-        (directory / "migrations" / "env.py").write_text(ENVIRONMENT)
-        (directory / "migrations" / "versions" / "1.py").write_text(REVISION)
-        (directory / "application.py").write_text(APPLICATION)
+        url = database.replace("postgresql:", "postgresql+psycopg:")
+        self.reader = Reader(directory, ports_of(group), DATABASE=url, GUNICORN_CMD_ARGS="--bind 127.0.0.1:0", HOME=str(directory))
+        self.reader.save("alembic.ini", "[alembic]\nscript_location = migrations\n")
+        self.reader.save("migrations/env.py", ENVIRONMENT)
+        self.reader.save("migrations/versions/1.py", REVISION)
+        self.reader.save("shop/wsgi.py", APPLICATION)
 
-    def start(self, name: str) -> subprocess.Popen[str]:
-        python = shlex.quote(sys.executable)
-        once = f"{python} -m tenure once {name} --lease-time 1 --connect {self._group.endpoints}"
-        variables = {"DATABASE": self._database.replace("postgresql:", "postgresql+psycopg:")}
-        return subprocess.Popen(
-            ["sh", "-c", f"{once} -- {python} -m alembic upgrade head && exec {python} application.py"],
-            cwd=self.directory, env=environ(variables), text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
-        )  # fmt: skip
+    def start(self, name: str) -> Terminal:
+        return self.reader.start(typed("docs/once.md", "schema-v3").replace("schema-v3", f"{name} --lease-time 1"))
 
     def calls(self) -> int:
         """How often alembic was called."""
-        calls = self.directory / "calls"
+        calls = self.reader.directory / "calls"
         return len(calls.read_text().split()) if calls.exists() else 0
 
 
 @pytest.fixture
-def replicas(tenure_group: NodeGroup, database: str, tmp_path: Path) -> Replicas:
+def replicas(tenure_group: NodeGroup, database: str, tmp_path: Path) -> Iterator[Replicas]:
     tenure_group.start()
     with psycopg.connect(database) as connection:
         connection.execute("DROP TABLE IF EXISTS orders, alembic_version")
-    return Replicas(tenure_group, database, tmp_path)
+    made = Replicas(tenure_group, database, tmp_path)
+    with made.reader:
+        yield made
 
 
-def assert_started(replica: subprocess.Popen[str]) -> None:
-    output, errors = replica.communicate(timeout=30)
-    assert (replica.returncode, output) == (0, "started with 0 orders\n"), errors
+def assert_started(replica: Terminal) -> None:
+    (url,) = re.findall(r"Listening at: (\S+)", the_one_of([replica], "Booting worker").printed())
+    assert fetch(url) == "started with 0 orders"
 
 
 def test_three_replicas_start_together_and_alembic_runs_once(replicas: Replicas) -> None:
@@ -145,7 +147,6 @@ def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes
         second = replicas.start("schema-interrupted")
         waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
         eventually(lambda: connection.execute(waits).fetchone()[0] == 1, 20.0, "the migration is in the middle")
-        os.killpg(first.pid, signal.SIGKILL)
-        first.communicate()
+        first.end(signal.SIGKILL)
     assert_started(second)
     assert replicas.calls() == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +16,8 @@ import pytest
 
 import tenure
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, typed
+from tests.docs.support_terminals import Reader, Terminal, ports_of
 from tests.integrations.support import lose_a_reply
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
@@ -41,20 +43,15 @@ class Beats:
     """``celery beat`` as on several machines, with one broker."""
 
     def __init__(self, group: NodeGroup, directory: Path) -> None:
-        self._group, self._directory = group, directory
+        self.reader = Reader(directory, ports_of(group), PYTHONUNBUFFERED="1")
         self.messages = directory / "messages"
         self.messages.mkdir()
         values = {"DIRECTORY": repr(str(self.messages)), "CONTROL": repr(str(directory / "control")), "EVERY_S": str(EVERY_S)}
         (directory / "app.py").write_text(re.sub("|".join(values), lambda found: values[found[0]], APP))
-        self.running: list[subprocess.Popen[str]] = []
+        self.running: list[Terminal] = []
 
     def start(self) -> None:
-        command = [sys.executable, "-m", "celery", "-A", "app", "beat", "-S", "tenure.integrations.celery:Scheduler", "-l", "info"]
-        variables = {"TENURE_CONNECT": self._group.endpoints, "PYTHONUNBUFFERED": "1"}
-        pid = f"--pidfile={self._directory}/{len(self.running)}.pid"
-        with (self._directory / f"beat-{len(self.running)}.log").open("w") as log:
-            started = subprocess.Popen([*command, pid], cwd=self._directory, env=environ(variables), stdout=log, stderr=log, text=True)
-        self.running.append(started)
+        self.running.append(self.reader.start(typed("docs/integrations/celery.md", "export") + " -l info"))
 
     def sent(self) -> list[float]:
         """When each message was sent, in order."""
@@ -63,24 +60,19 @@ class Beats:
     def leader(self) -> int | None:
         """Which of those that run wrote last that it leads."""
         leads = {}
-        for number, process in enumerate(self.running):
-            found = re.findall(r"celery\.leads name=celery-beat token=(\d+)", (self._directory / f"beat-{number}.log").read_text())
-            if found and process.poll() is None:
+        for number, beat in enumerate(self.running):
+            found = re.findall(r"celery\.leads name=celery-beat token=(\d+)", beat.printed())
+            if found and beat.process.poll() is None:
                 leads[int(found[-1])] = number
         return leads[max(leads)] if leads else None
-
-    def close(self) -> None:
-        for process in self.running:
-            process.kill()
-            process.wait()
 
 
 @pytest.fixture
 def beats(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Beats]:
     tenure_group.start()
     made = Beats(tenure_group, tmp_path)
-    yield made
-    made.close()
+    with made.reader:
+        yield made
 
 
 def test_without_addresses_beat_ends_and_names_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,8 +140,7 @@ def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -
         eventually(lambda seen=seen: len(beats.sent()) >= seen + 4, 30.0, "tasks are sent")  # type: ignore[misc]
         leader = beats.leader()
         assert leader is not None
-        beats.running[leader].kill()
-        beats.running[leader].wait()
+        beats.running[leader].end(signal.SIGKILL)
     seen = len(beats.sent())
     eventually(lambda: len(beats.sent()) >= seen + 4, 30.0, "the last machine sends")
     gaps = [later - at for at, later in itertools.pairwise(beats.sent())]

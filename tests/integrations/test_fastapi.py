@@ -16,7 +16,8 @@ import pytest
 
 import tenure
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples
+from tests.docs.markdown import at_ports, examples, typed
+from tests.docs.support_terminals import Reader
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
@@ -118,14 +119,17 @@ def test_a_request_is_sent_on_to_the_leader(serve: Serve, tenure_group: NodeGrou
     assert (sent_on.status_code, str(sent_on.url), sent_on.json()) == (200, leading + path, "done by the leader")
 
 
-def test_the_application_serves_although_no_node_answers(serve: Serve) -> None:
-    nowhere = f"127.0.0.1:{free_ports(1)[0]}"
-    url = serve(PAGE.replace(NODES, nowhere), "uvicorn", "APP", "--port", "PORT")
+def test_the_application_serves_although_no_node_answers_and_works_when_one_does(serve: Serve, tmp_path: Path) -> None:
+    ports = free_ports(3)
+    url = serve(at_ports(PAGE, ports), "uvicorn", "APP", "--port", "PORT")
     refused = httpx.post(f"{url}/prices/reset")
     assert refused.status_code == 503
     assert "does not lead" in refused.text
     assert status(f"{url}/readyz") == 503
     assert httpx.get(f"{url}/healthz").json() == {"leads": []}
+    with Reader(tmp_path, ports) as reader:
+        reader.start(typed("docs/integrations/fastapi.md", "tenure node"))
+        eventually(lambda: "prices refreshed" in (tmp_path / "app0.log").read_text(), 30.0, "one node is enough")
 
 
 def test_work_that_awaited_something_cancelled_begins_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ import pytest
 import tenure
 from tenure.cluster import metrics
 from tenure.metrics import COUNTERS, HISTOGRAMS
-from tests.docs.markdown import anchors
+from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk
 from tests.house import ROOT, read
 from tests.support import eventually
@@ -103,14 +103,10 @@ class Prometheus:
 @contextmanager
 def prometheus(directory: Path, targets: list[str], rules: str = read(RULES)) -> Iterator[Prometheus]:
     (port,) = free_ports(1)
-    config = {
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": ["alerts.yml"],
-        "scrape_configs": [{"job_name": "tenure", "static_configs": [{"targets": targets}]}],
-    }
+    config = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yml]\n"
+    scrapes = re.sub(r"\[.*\]", json.dumps(targets), typed("docs/monitoring.md", "scrape_configs"))
     (directory / "alerts.yml").write_text(rules)
-    # JSON is YAML.
-    (directory / "prometheus.yml").write_text(json.dumps(config))
+    (directory / "prometheus.yml").write_text(config + scrapes)
     command = [needs("prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
     with (directory / "prometheus.log").open("w") as log:
         process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)

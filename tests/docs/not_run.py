@@ -1,0 +1,26 @@
+"""The lines of the docs that no test runs: the reason, and how each line begins.
+
+Two more run in part: ``systemctl enable`` without ``--now``, and ``kubectl exec`` in directories instead of containers.
+"""
+
+NOT_RUN = {
+    "needs a Docker engine, or a Mac": ("docker build ", "docker compose ", "cibuildwheel "),
+    "needs cert-manager, which runs in containers": ("apiVersion: cert-manager.io/",),
+    "needs the network or compiles; .ci/run, tox and tests/packaging install and build in their own words": (
+        "python -m venv .venv ",
+        "python -m pip install ",
+        "python -m build --sdist",
+        "python3 -m venv /opt/tenure ",
+        "pip install '.[starlette]' ",
+    ),
+    ".ci/run runs it outside the tests": ("python -m cluster demo", "tox"),
+    "would run the tests inside a test; test_test_commands.py checks the paths": ("python -m pytest ",),
+    "takes minutes: benchmarks, and fuzzing with sanitizers": (
+        "python -m bench.peers",
+        "python -m bench.kills ",
+        'CFLAGS="-fsanitize=',
+        "export LD_PRELOAD=",
+        "python -m tests.fuzz --seconds 60 ",
+    ),
+}
+BEGINNINGS = tuple(beginning for lines in NOT_RUN.values() for beginning in lines)
