@@ -1,0 +1,80 @@
+"""The ``kubectl`` lines of docs/deployment.md, with a real API server and real controllers. No container runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.docs.markdown import typed
+from tests.docs.support_terminals import Reader, needs, the_one_of
+from tests.house import ROOT
+
+ETCD = "etcd --listen-client-urls http://127.0.0.1:7102 --advertise-client-urls http://127.0.0.1:7102 --listen-peer-urls http://127.0.0.1:7103"
+SERVER = """kube-apiserver --bind-address 127.0.0.1 --secure-port 7101 --etcd-servers http://127.0.0.1:7102 --cert-dir . \
+    --advertise-address 192.0.2.1 --token-auth-file tokens --disable-admission-plugins ServiceAccount --watch-cache=false \
+    --service-account-issuer test --service-account-key-file key --service-account-signing-key-file key"""
+CONTROLLERS = "kube-controller-manager --kubeconfig config --secure-port 0 --leader-elect=false --controllers statefulset,garbagecollector"
+CONFIG = """
+clusters: [{name: test, cluster: {server: "https://127.0.0.1:7101", certificate-authority: apiserver.crt}}]
+users: [{name: test, user: {token: secret}}]
+contexts: [{name: test, context: {cluster: test, user: test}}]
+current-context: test
+"""
+READY = json.dumps({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}})
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    needs("kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "openssl", "curl")
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    # With fewer garbage collections, these programs start sooner.
+    with Reader(tmp_path, KUBECONFIG=str(tmp_path / "config"), HOME=str(tmp_path), GOGC="400") as reader:
+        reader.save("config", CONFIG)
+        reader.save("tokens", "secret,test,1,system:masters")
+        reader.run("openssl ecparam -name prime256v1 -genkey -noout -out key")
+        reader.start(ETCD)
+        reader.start(SERVER)
+        reader.run("curl -fsSk --retry 50 --retry-delay 1 --retry-all-errors --oauth2-bearer secret https://127.0.0.1:7101/readyz")
+        reader.start(CONTROLLERS)
+        reader.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
+        yield reader
+
+
+def get(reader: Reader, what: str) -> Any:
+    return json.loads(reader.run(f"kubectl get {what} --output json"))
+
+
+def pods(reader: Reader) -> Any:
+    reader.run("kubectl wait statefulset/tenure --for 'jsonpath={.status.replicas}=3'")
+    return get(reader, "pods")["items"]
+
+
+def test_the_lines_create_the_pods_replace_them_for_a_repair_and_guard_their_port(reader: Reader) -> None:
+    reader.run(typed("docs/security.md", "umask"))
+    rollout = the_one_of([reader.start(typed("docs/deployment.md", "kubectl create secret"))], "Waiting for")
+    pod, _, _ = pods(reader)
+    # A kubelet would report this.
+    reader.run(f"kubectl patch pods tenure-0 tenure-1 tenure-2 --subresource status --patch '{READY}'")
+    assert rollout.process.wait(30) == 0
+    (mounted,) = (volume["secret"]["secretName"] for volume in pod["spec"]["volumes"] if "secret" in volume)
+    secrets = {each["metadata"]["name"]: list(each["data"]) for each in get(reader, "secrets")["items"]}
+    assert secrets == {mounted: ["node.secrets"], "tenure-clients": ["client.secrets"]}
+
+    claims = get(reader, "persistentvolumeclaims")["items"]
+    assert len(claims) == 3
+    reader.run(typed("docs/deployment.md", "# command:"))
+    assert [each["spec"]["containers"][0].get("command") for each in pods(reader)] == [["sh", "-c", "sleep infinity"]] * 3
+    reader.run(typed("docs/deployment.md", "foreground kubectl apply"))
+    assert [each["spec"]["containers"] for each in pods(reader)] == [pod["spec"]["containers"]] * 3
+    assert get(reader, "persistentvolumeclaims")["items"] == claims
+
+    (reader.directory / "policy.yaml").write_text(typed("docs/deployment.md", "kind: NetworkPolicy"))
+    policy = json.loads(reader.run("kubectl apply -f policy.yaml --output json"))["spec"]
+    (rule,) = policy["ingress"]
+    assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    assert {"podSelector": policy["podSelector"]} in rule["from"]
+    assert rule["ports"] == [{"port": pod["spec"]["containers"][0]["ports"][0]["containerPort"], "protocol": "TCP"}]
