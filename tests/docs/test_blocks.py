@@ -1,0 +1,31 @@
+"""Every fenced block of README and docs/ is run by a test, or is output or a diagram, or is listed in ``not_run.py``."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.docs import test_operators
+from tests.docs.markdown import blocks, markdown_files, typed
+from tests.docs.not_run import BEGINNINGS
+from tests.house import files, read
+
+pytestmark = pytest.mark.fast
+
+CALL = re.compile(r'\btyped\("([^"]+)", "([^"]+)"\)')
+BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README", "docs/")) for block in blocks(page)]
+
+
+def test_a_test_asks_for_every_block() -> None:
+    asked = {(page, typed(page, piece)) for name in files("tests") for page, piece in CALL.findall(read(name))}
+    asked |= {(block.file, block.to_run) for page in test_operators.PAGES for block in blocks(f"docs/{page}.md") if not block.language}
+    # test_links.py looks after Python.
+    commands = [block for block in BLOCKS if block.language not in ("python", "text") and block.to_run]
+    left = [f"{block.file}:{block.line}" for block in commands if (block.file, block.to_run) not in asked]
+    assert not left, "run these with typed(page, piece), or mark output as ```text, or give a reason in not_run.py"
+
+
+def test_every_line_that_is_not_run_is_still_on_a_page() -> None:
+    lines = [line.strip() for block in BLOCKS for line in block.text.splitlines()]
+    assert not [beginning for beginning in BEGINNINGS if not any(line.startswith(beginning) for line in lines)]
