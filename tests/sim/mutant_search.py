@@ -40,6 +40,7 @@ WORK_OF = {
     **dict.fromkeys(mutants_impatient.MUTANTS, "impatient"),
     **dict.fromkeys(mutants_deaths.MUTANTS, "deaths"),
     "requests of another epoch accepted": "impatient",
+    "replaced connection heard": "impatient",
 }
 
 
@@ -103,11 +104,11 @@ def hunt(names: list[str], seeds: int, cores: int) -> Iterator[tuple[str, tuple[
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.mutant_search", description=__doc__)
-    parser.add_argument("names", nargs="*", help="mutants; parts of their names are enough")
+    parser.add_argument("names", nargs="*", help="mutants; parts of their names are enough (default: all that the simulation can show)")
     parser.add_argument("--seeds", type=int, default=SEEDS_MAX)
     parser.add_argument("--cores", type=int, default=2)
     args = parser.parse_args()
-    names = [name for name in ALL if not args.names or any(part in name for part in args.names)]
+    names = [name for name in ALL if any(part in name for part in args.names)] if args.names else list(FOUND_AT)
     wrong = 0
     for name, found in hunt(names, args.seeds, args.cores):
         good = found is not None and is_expected(name, found[1])
