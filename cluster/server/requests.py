@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
+from typing import Any, Final
 
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack, unpack
@@ -27,6 +27,9 @@ from tenure.cluster.server.handlers import GROUP_OPS, CandidateHandler, EndedCli
 from tenure.cluster.server.validation import fault, is_uint
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
+
+# If the table still sorts its leases after this long, the client gets an empty page and asks again. Millions take longer than it waits.
+SORT_WAIT_S: Final = 0.05
 
 
 def _is_request(value: Any) -> bool:
@@ -56,7 +59,7 @@ class RequestHandler:
         self.revocations = 0
         self._leases_to_check = 0
         self._openings = 0
-        self._pages: deque[tuple[ClientConnection, int, list[Any]]] = deque()
+        self._pages: deque[tuple[ClientConnection, int, list[Any], float]] = deque()
 
     def on_frame(self, client: ClientConnection, payload: bytes) -> None:
         try:
@@ -211,25 +214,25 @@ class RequestHandler:
         """A page of leases, or the state of a name, which costs a look at each of its holders."""
         if len(self._pages) >= PAGES_QUEUED_MAX:
             return replies.overloaded("PAGES_QUEUED_MAX")
-        self._pages.append((client, rid, operation))
+        self._pages.append((client, rid, operation, self._env.clock() + SORT_WAIT_S))
         if len(self._pages) == 1:
             self._env.call_soon(self._next_page)
         return None
 
     def _next_page(self) -> None:
         while self._pages:
-            client, rid, operation = self._pages.popleft()
+            client, rid, operation, until = self._pages.popleft()
             if client.connection.reason is None:
-                page = self._page(client, operation)
+                page = self._page(client, operation, until)
                 if page is None:
-                    self._pages.append((client, rid, operation))
+                    self._pages.append((client, rid, operation, until))
                 else:
                     client.connection.write(replies.framed(rid, page))
                 if self._pages:
                     self._env.call_soon(self._next_page)
                 return
 
-    def _page(self, client: ClientConnection, operation: list[Any]) -> bytes | None:
+    def _page(self, client: ClientConnection, operation: list[Any], until: float) -> bytes | None:
         """The reply, or None if no lease was found yet: ``operation`` continues there."""
         if not self._context.batcher.serving:
             return self._context.not_leader()
@@ -241,8 +244,8 @@ class RequestHandler:
         now_ms = self._context.cluster_clock.stamp()
         after_slot, limit = min(after_slot, MAX_LEADERS_MAX), min(max(limit, 1), LEASES_PAGE_MAX)
         rows, following = self._context.table.scan(prefix, after_name, after_slot, limit, now_ms)
-        # While the table sorts its leases, the client gets empty pages: sorting millions takes longer than it waits for a reply.
-        if following is not None and following != (after_name, after_slot) and not rows:
+        sorts = following == (after_name, after_slot)
+        if following is not None and not rows and not (sorts and self._env.clock() >= until):
             operation[2:4] = following
             return None
         queues = self._waits.queues

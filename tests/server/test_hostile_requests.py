@@ -117,6 +117,31 @@ def test_a_page_after_an_endless_slot_is_answered(after_slot: int) -> None:
     on_a_node(story)
 
 
+@pytest.mark.parametrize(("wait_s", "rows"), [(0.0, [0, 0, 5]), (60.0, [5])])
+def test_a_page_waits_only_so_long_for_the_table_to_sort(wait_s: float, rows: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.cluster.server.requests.SORT_WAIT_S", wait_s)
+
+    async def story(node: LocalNode) -> None:
+        talker = await Talker().open(node, b"T" * 16)
+        talker.send(*[acquire(b"t" * 16, name=b"job-%d" % i) for i in range(2_500)])
+        await talker.ask(acquire(b"t" * 16))
+        pages = [await talker.ask(leases(limit=5)) for _ in rows]
+        assert [(len(page[2]), page[3]) for page in pages] == [(count, True) for count in rows]
+
+    on_a_node(story)
+
+
+def test_a_late_request_on_a_replaced_connection_is_not_applied() -> None:
+    async def story(node: LocalNode) -> None:
+        old, new = [await Talker().open(node, b"T" * 16) for _ in range(2)]
+        assert await new.ask([int(Op.ABANDON), b"t" * 16, b"job"]) == [Status.OK]
+        old.send(acquire(b"t" * 16))
+        await turns()
+        assert (await new.ask(leases()))[2] == []
+
+    on_a_node(story)
+
+
 def test_many_pages_asked_at_once_are_read_one_a_turn_and_bounded() -> None:
     async def story(node: LocalNode) -> None:
         greedy, other = [await Talker().open(node, who * 16) for who in (b"G", b"O")]
