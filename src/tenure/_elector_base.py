@@ -65,7 +65,7 @@ class ElectorBase(Generic[Opt]):
     @options.setter
     def options(self, options: Opt) -> None:
         self._options = options
-        self._prepared: Callable[[str], Lease | None] | None = None
+        self._prepared: functools.partial[Lease | None] | None = None
         agreed = {"same_max_leaders": True} if isinstance(options, GroupElectionOptions) and options.same_max_leaders else {}
         self._arguments = {
             **agreed,
@@ -117,9 +117,10 @@ class ElectorBase(Generic[Opt]):
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
         """Return what acquires the name for blocking code: a ``partial``, which is no Python frame. See ``elector._run``."""
-        attempt = self._prepared
-        if attempt is None or callable(self._options.node_id):
-            attempt = self._prepared = functools.partial(self._coordinator.acquire, **self._request())
+        attempt, acquire = self._prepared, self._coordinator.acquire
+        # A user's test may have replaced the method.
+        if attempt is None or attempt.func != acquire or callable(self._options.node_id):
+            attempt = self._prepared = functools.partial(acquire, **self._request())
         return attempt
 
     def _request(self) -> dict[str, Any]:
