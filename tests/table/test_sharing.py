@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from tenure.cluster._table import LeaseTable
 from tests.table.encoding import batch
+from tests.table.model import Model
 from tests.table.table_client import EPOCH, TICK, acquire
 
 pytestmark = pytest.mark.fast
 
 
-def test_leases_that_differ_only_in_their_metadata_each_keep_their_own() -> None:
-    table = LeaseTable()
-    table.apply(batch([EPOCH], 0))
-    table.apply(batch([acquire(b"a", 1, meta=b"one"), acquire(b"b", 1, meta=b"two")], 0))
-    assert [table.rows(name, 0)[0][-1] for name in (b"a", b"b")] == [b"one", b"two"]
+@pytest.mark.parametrize("field", ["meta", "node", "lease_ms", "min_ms", "max_leaders"])
+def test_leases_that_differ_in_one_term_each_keep_their_own(field: str) -> None:
+    """So many that different terms meet in the cache."""
+    operations = []
+    for i in range(100, 300):
+        terms: dict[str, Any] = {field: b"%d" % i if field in ("meta", "node") else i}
+        operations.append(acquire(b"%d" % i, 1, **terms))
+    table, model = LeaseTable(), Model()
+    for data in (batch([EPOCH], 0), batch(operations, 0)):
+        assert table.apply(data) == model.apply(data)
+    assert table.lease_count == len(operations)
+    assert table.snapshot() == model.snapshot()
 
 
 @pytest.mark.parametrize("stay", [range(500), range(0, 1_000, 50)], ids=["empty leaves", "sparse leaves"])

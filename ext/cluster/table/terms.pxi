@@ -30,7 +30,8 @@ cdef inline bint are_terms_of(const Arena *a, const Terms *terms, const Operatio
 
 cdef uint32_t take_terms(Table *t, const Operation *o) noexcept nogil:
     """The terms of a request, for one more lease; 0: no memory."""
-    cdef uint32_t cached_at = hash_text(t.seed + o.lease_ms, o.node_id.at, o.node_id.size) % TERMS_CACHED
+    cdef uint64_t rest = hash_text(t.seed, o.metadata.at, o.metadata.size) + o.lease_ms + o.min_ms + o.max_leaders
+    cdef uint32_t cached_at = hash_text(t.seed + rest, o.node_id.at, o.node_id.size) % TERMS_CACHED
     cdef uint32_t ref = t.cached_terms[cached_at]
     cdef Terms *terms
     if ref and are_terms_of(&t.arena, terms_at(&t.arena, ref), o):
