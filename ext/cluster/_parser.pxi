@@ -93,13 +93,13 @@ cdef bint read_names(Cursor *c, NameList *names) noexcept nogil:
     return True
 
 
-cdef uint8_t name_bytes[256]  # 1: may stand in a name; 2: may also begin it
+cdef uint8_t name_bytes[256]  # 1: may stand in a name; 3: may also begin it
 
 
 cdef void init_name_bytes() noexcept:
     cdef int byte
     for byte in b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789":
-        name_bytes[byte] = 2
+        name_bytes[byte] = 3
     for byte in b"_-:./":
         name_bytes[byte] = 1
 
@@ -109,13 +109,18 @@ init_name_bytes()
 
 cdef inline bint is_name(const Text *name) noexcept nogil:
     """The rule for names. Python asks it, too."""
-    if name.size < 1 or name.size > NAME_MAX_BYTES or name_bytes[name.at[0]] != 2:
+    if name.size < 1 or name.size > NAME_MAX_BYTES or name_bytes[name.at[0]] != 3:
         return False
-    cdef uint32_t i
-    for i in range(1, name.size):
-        if name_bytes[name.at[i]] == 0:
-            return False
-    return True
+    cdef const uint8_t *at = name.at
+    cdef const uint8_t *end = at + name.size
+    cdef uint8_t all = 1
+    while end - at >= 4:
+        all &= name_bytes[at[0]] & name_bytes[at[1]] & name_bytes[at[2]] & name_bytes[at[3]]
+        at += 4
+    while at < end:
+        all &= name_bytes[at[0]]
+        at += 1
+    return all
 
 
 cdef bint are_names(const NameList *names) noexcept nogil:

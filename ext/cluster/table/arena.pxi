@@ -14,6 +14,22 @@ cdef enum:
     UNITS_EXACT = 16               # a lease with a name of 64 bytes: most are not larger
 
 
+cdef extern from *:
+    """
+    #include <sys/mman.h>
+    #ifndef MAP_POPULATE
+    #define MAP_POPULATE 0
+    #endif
+    /* Not malloc, which would keep the chunks of every snapshot. To get all pages at once saves a fault for each. */
+    static uint8_t *map_chunk(size_t size, int at_once) {
+        void *at = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON | (at_once ? MAP_POPULATE : 0), -1, 0);
+        return at == MAP_FAILED ? NULL : at;
+    }
+    """
+    uint8_t *map_chunk(size_t size, bint at_once) noexcept nogil
+    int munmap(void *at, size_t size) noexcept nogil
+
+
 cdef struct Arena:
     uint8_t **chunks
     uint32_t chunk_count
@@ -49,7 +65,7 @@ cdef bint add_chunk(Arena *a) noexcept nogil:
             return False
         a.chunks = <uint8_t **>grown
         a.chunk_room = room
-    a.chunks[a.chunk_count] = <uint8_t *>malloc(<size_t>CHUNK_UNITS * UNIT_BYTES)
+    a.chunks[a.chunk_count] = map_chunk(CHUNK_UNITS * UNIT_BYTES, a.chunk_count > 0)
     if a.chunks[a.chunk_count] == NULL:
         return False
     a.chunk_count += 1
@@ -82,6 +98,6 @@ cdef inline void give_block(Arena *a, uint32_t ref, size_t size) noexcept nogil:
 cdef void drop_arena(Arena *a) noexcept nogil:
     cdef uint32_t i
     for i in range(a.chunk_count):
-        free(a.chunks[i])
+        munmap(a.chunks[i], CHUNK_UNITS * UNIT_BYTES)
     free(a.chunks)
     memset(a, 0, sizeof(Arena))

@@ -172,6 +172,7 @@ cdef bint make_slots(Slots *slots, uint32_t count) noexcept nogil:
     cdef Slot *fresh = <Slot *>calloc(count, sizeof(Slot))
     if fresh == NULL:
         return False
+    use_huge_pages(fresh, count * sizeof(Slot))
     slots.at = fresh
     slots.mask = count - 1
     slots.used = 0

@@ -262,7 +262,7 @@ cdef struct Saving:
 cdef enum:
     BIT_UNITS_BITS = 3     # a lease takes more than 8 units, so each has a bit of its own
     SLOTS_PER_STEP = 32
-    LEASES_PER_SLICE = 4096
+    LEASES_PER_SLICE = 2048
     SLOTS_AHEAD = 8
     ROWS_AHEAD = 16
     PAUSE_US = 100
