@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
@@ -79,18 +80,24 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
     )
 
 
-def pings_ms(address: str, *, node: bool) -> list[float]:
+def worked_s(process: int) -> float:
+    """The processor time of a process's main thread. The kernel brings it up to date at each of its ticks."""
+    return int(Path(f"/proc/{process}/schedstat").read_text().split()[0]) / 1e9
+
+
+def pings_ms(address: str, clock: Callable[[], float] = time.perf_counter, *, node: bool) -> list[float]:
     """How long each answer took, the longest last. The event loop answers a ping by itself."""
     host, port = address.split(":")
     ping, took_ms, until = frame(pack([1, 0, [int(Op.PING)]])), [], time.perf_counter() + WATCH_S
     with socket.create_connection((host, int(port)), WATCH_S) as connection:
         if node:
             greet(connection)
-        while (begun := time.perf_counter()) < until:
+        while time.perf_counter() < until:
+            begun = clock()
             connection.sendall(ping)
             while unpack(read_frame(connection))[0] == 0:
                 pass  # A push.
-            took_ms.append(1000 * (time.perf_counter() - begun))
+            took_ms.append(1000 * (clock() - begun))
             time.sleep(0.001)
     return sorted(took_ms)
 
@@ -116,10 +123,11 @@ def test_five_million_leases(show: Show) -> None:
             ].held
             note_memory(f"{held:,} leases")
         log = group.log(leader)
-        with ProcessPoolExecutor(3, get_context("spawn")) as pool:
+        with ProcessPoolExecutor(4, get_context("spawn")) as pool:
             load = pool.submit(run_load, leader, 1, 512, [("acquire", 100), ("renew", int(1000 * WATCH_S))])
             pings = {
                 "raft leader": pool.submit(pings_ms, leader, node=True),
+                "the work of its loop meanwhile": pool.submit(pings_ms, leader, partial(worked_s, process), node=True),
                 "idle echo": pool.submit(pings_ms, echo, node=False),
             }
             listed = next(
