@@ -377,7 +377,8 @@ class Dispatcher(LinkOwner):
 
     def pump(self) -> None:
         """Send all requests that are ready and have a connection, in order."""
-        self._pump_scheduled = False
+        # Set until all are sent: one that has just left its queue must not be overtaken in ``ask``.
+        self._pump_scheduled = True
         link = self.link
         connection = link.connection
         now = self._env.clock()
@@ -393,6 +394,7 @@ class Dispatcher(LinkOwner):
                 # The node may hold only waits, whose replies take long.
                 connection.ask_how_far(link.epoch)
             connection.flush()
+        self._pump_scheduled = False
         if not link.awake and self.needs_link():
             link.want()
 

@@ -81,6 +81,26 @@ def test_a_release_that_nobody_waited_for_goes_before_the_next_acquisition(coord
         lease.release_soon()
 
 
+def test_such_a_release_also_goes_first_while_the_io_thread_encodes_it(
+    coordinator: tenure.Coordinator, asked: list[tuple[type, bool]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = coordinator.acquire("overtaken")
+    assert lease is not None
+    encodes, operation = threading.Event(), ReleaseRequest.operation
+
+    def slowly(self: ReleaseRequest, now: float) -> Any:
+        encodes.set()
+        eventually(lambda: asked, 5.0, "the caller has tried")
+        return operation(self, now)
+
+    monkeypatch.setattr(ReleaseRequest, "operation", slowly)
+    asked.clear()
+    lease.release_soon()
+    assert encodes.wait(5)
+    with coordinator.acquire("overtaken") or pytest.fail("still held by this very process"):
+        pass
+
+
 def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
     def work(closing: tenure.Coordinator, name: str) -> None:
         with contextlib.suppress(UsageError, LeaseLostError, Unavailable, Indeterminate):
