@@ -1,5 +1,6 @@
 from typing import Any, final
 
+def boot_clock() -> float: ...
 def open_process(process: int) -> int: ...
 @final
 class SharedSocket:

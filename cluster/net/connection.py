@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.cluster._socket import SharedSocket
+from tenure.cluster._stream import ClientTraffic
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream, session_to
@@ -82,7 +83,7 @@ class Receiver:
         self._end = reason
 
 
-class SocketConnection(Receiver, Stream):
+class SocketConnection(ClientTraffic, Receiver, Stream):
     """A connection over a socket. A node's connections share a ``budget``; a client's own has none."""
 
     def __init__(
@@ -94,22 +95,8 @@ class SocketConnection(Receiver, Stream):
     ) -> None:
         Stream.__init__(self, env, OUTPUT_BUFFER_MAX_BYTES)
         Receiver.__init__(self, env, hello)
-        self._clock = env.clock
+        ClientTraffic.__init__(self, env.clock, budget, SMALL_BYTES)
         self._on_ended = on_ended
-        self._budget = budget
-        self._noted = False
-
-    def write(self, data: bytes) -> None:
-        transport = self.transport
-        # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
-        if self.reason is not None or transport.is_closing():
-            return
-        transport.write(data)
-        if self._budget is not None and self.reason is None:
-            size: int = transport.get_write_buffer_size()
-            if size > SMALL_BYTES or self._noted:
-                self._noted = size > SMALL_BYTES
-                self._budget.note(self, size)
 
     def held(self) -> int:
         size: int = self.transport.get_write_buffer_size()
@@ -122,11 +109,6 @@ class SocketConnection(Receiver, Stream):
 
     def unsent(self) -> int:
         return self.transport.get_write_buffer_size() if self.reason is None else 0
-
-    def data_received(self, data: bytes) -> None:
-        if self.reason is None:
-            self.heard_at = self._clock()
-            self._deliver(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         # Not in ``ended``: data that waits to be sent takes memory until the socket is gone.

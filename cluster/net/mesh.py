@@ -11,11 +11,11 @@ open, because their decision may be on its way.
 from __future__ import annotations
 
 import logging
-import struct
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from tenure.cluster._stream import LiveStreams, PeerTraffic
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.dialer import RETRY_MIN_S, Dialer
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake, Refused
@@ -37,19 +37,17 @@ YOUNG_S: Final = 1.0
 COURTESY_S: Final = 0.3
 
 PING: Final = b"\0\0\0\0"
-_PREFIX: Final = 4
-_unpack_length = struct.Struct(">I").unpack_from
 
 logger = logging.getLogger(__name__)
 
 
 class FrameSink:
-    """The receiver of frames. ``on_frame`` is read for each chunk, because the owner may set it late."""
+    """The receiver of frames. ``on_frame`` is read for each frame, because the owner may set it late."""
 
     on_frame: Callable[[str, bytes], None]
 
 
-class PeerStream(Stream):
+class PeerStream(PeerTraffic, Stream):
     """An authenticated connection of a peer.
 
     Attributes:
@@ -61,58 +59,13 @@ class PeerStream(Stream):
     def __init__(
         self, env: Env, hello: Hello, sink: FrameSink, on_ended: Callable[[PeerStream, str], None]
     ) -> None:
-        super().__init__(env, PEER_OUTPUT_BUFFER_MAX_BYTES)
-        self.peer = hello.node_id
+        Stream.__init__(self, env, PEER_OUTPUT_BUFFER_MAX_BYTES)
+        PeerTraffic.__init__(self, env.clock, hello.node_id, sink, PEER_FRAME_MAX_BYTES)
         self.hello = hello
         self.since = env.clock()
-        self._clock = env.clock
-        self._sink = sink
         self._on_ended = on_ended
-        self._partial = bytearray()
-        self._need = _PREFIX
-
-    def write(self, frames: bytes) -> bool:
-        """Queue whole frames. Returns False if the connection is closed, also if this has filled its buffer and closed it."""
-        if self.reason is not None or self.transport.is_closing():
-            return False
-        self.transport.write(frames)
-        return self.reason is None
-
-    def data_received(self, data: bytes) -> None:
-        if self.reason is not None:
-            return
-        self.heard_at = self._clock()
-        partial = self._partial
-        if partial:
-            partial += data
-            if len(partial) < self._need:
-                return
-            data = bytes(partial)
-            partial.clear()
-        peer, deliver = self.peer, self._sink.on_frame
-        start, end = 0, len(data)
-        while end - start >= _PREFIX:
-            size: int = _unpack_length(data, start)[0]
-            if size > PEER_FRAME_MAX_BYTES:
-                self.close(f"a frame of {size} bytes; the limit is {PEER_FRAME_MAX_BYTES}", abort=True)
-                return
-            stop = start + _PREFIX + size
-            if stop > end:
-                self._need = stop - start
-                partial += data[start:]
-                return
-            if size:
-                deliver(peer, data[start + _PREFIX : stop])
-                # The callback may have closed this connection.
-                if self.reason is not None:
-                    return
-            start = stop
-        self._need = _PREFIX
-        if start < end:
-            partial += data[start:]
 
     def ended(self, reason: str) -> None:
-        self._partial.clear()
         self._on_ended(self, reason)
 
 
@@ -167,7 +120,8 @@ class Mesh(FrameSink):
         self._hello = hello
         self.boot_key = BOOT_KEY_PREFIX + env.entropy(ID_BYTES - len(BOOT_KEY_PREFIX))
         self._links: dict[str, _Link] = {}
-        self._live: dict[str, PeerStream] = {}
+        self._live: LiveStreams[PeerStream] = LiveStreams()
+        self.send_encoded = self._live.send_encoded
         self._open_sockets = OpenSockets()
         self._running = False
         self._pinger: Handle | None = None
@@ -179,12 +133,7 @@ class Mesh(FrameSink):
         """See ``ports.PeerNetwork``. Raises ValueError for a payload that is empty or over ``PEER_FRAME_MAX_BYTES``."""
         if not 0 < len(payload) <= PEER_FRAME_MAX_BYTES:
             raise ValueError(f"a payload of {len(payload)} bytes; it must have 1 to {PEER_FRAME_MAX_BYTES}")
-        stream = self._live.get(peer)
-        return stream is not None and stream.write(frame(payload))
-
-    def send_encoded(self, peer: str, frame: bytes) -> bool:
-        stream = self._live.get(peer)
-        return stream is not None and stream.write(frame)
+        return self.send_encoded(peer, frame(payload))
 
     def connected(self) -> frozenset[str]:
         return frozenset(peer for peer, stream in self._live.items() if stream.reason is None)

@@ -18,10 +18,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from functools import partial
 from types import BuiltinFunctionType
 from typing import Any
 
+from tenure.cluster import _socket
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform import logs
 from tenure.cluster.platform.address import Address
@@ -32,7 +32,7 @@ from tenure.cluster.platform.sockets import SocketListener, open_sockets, set_op
 # A timer may be this late after the machine was suspended.
 TIMER_TRUSTED_S = 60.0
 
-boot_clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+boot_clock: Callable[[], float] = _socket.boot_clock
 """Return seconds on a monotonic clock that counts suspension: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
 
@@ -154,6 +154,8 @@ class RealEnv:
         self._random = random.Random(os.urandom(16))
         self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
+        self.call_soon: Callable[..., Handle] = loop.call_soon
+        self.call_from_thread: Callable[..., Any] = loop.call_soon_threadsafe
         self.clock = boot_clock
         self.wall = time.time
         self.entropy = os.urandom
@@ -166,12 +168,6 @@ class RealEnv:
         if delay_s <= TIMER_TRUSTED_S:
             return self._loop.call_later(delay_s, fn, *args)
         return _LongTimer(self, delay_s, lambda: fn(*args))
-
-    def call_soon(self, fn: Callable[..., object], *args: Any) -> Handle:
-        return self._loop.call_soon(fn, *args)
-
-    def call_from_thread(self, fn: Callable[..., object], *args: Any) -> None:
-        self._loop.call_soon_threadsafe(fn, *args)
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         task = self._loop.create_task(work, name=name)

@@ -97,11 +97,15 @@ class RaftLog:
 
         pysyncobj applies it again at every tick, on every node, for ever, or skips it (s16, s17).
         """
-        runtime = self._runtime
         try:
-            runtime.machine.apply(index, term, command)
-        except CoordinationError as error:
-            runtime.stop(str(error))
+            self._runtime.machine.apply(index, term, command)
         except Exception as error:
-            logger.exception("raft.apply_failed node=%s index=%d term=%d", runtime.node_id, index, term)
+            self._apply_failed(index, term, error)
+
+    def _apply_failed(self, index: int, term: int, error: Exception) -> None:
+        runtime = self._runtime
+        if isinstance(error, CoordinationError):
+            runtime.stop(str(error))
+        else:
+            logger.error("raft.apply_failed node=%s index=%d term=%d", runtime.node_id, index, term, exc_info=error)
             runtime.stop(f"the command at index {index} cannot be applied: {type(error).__name__}: {error}")

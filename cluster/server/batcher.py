@@ -113,8 +113,8 @@ class Batcher:
             # The connections of all queued operations are gone.
             self._go_on()
             return
-        # Before proposing: a raft group of one node applies the batch at once.
-        self._flying, self._index, self._term = sealed, 0, self._log.term
+        # Before proposing: a raft group of one node applies the batch at once. An epoch has the number of its leader's term.
+        self._flying, self._index, self._term = sealed, 0, self.queue.epoch
         index = self._log.propose(sealed.batch)
         if index is None:
             self._flying = None

@@ -10,6 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from itertools import count
+from types import MethodType
 from typing import Final
 
 from tenure.cluster._wire import FrameReader, WireError
@@ -108,7 +109,10 @@ class ClientConnection:
             self._feed(data)
             if self._frames:
                 self._connections.fair_queue.serve(self)
-        size = self.reader.held + self._frames_bytes + self._unread_bytes
+        self._note_size()
+
+    def _note_size(self) -> None:
+        size = self.held()
         if size > SMALL_BYTES or self._noted:
             self._noted = size > SMALL_BYTES
             self._connections.budget.note(self, size)
@@ -132,9 +136,11 @@ class ClientConnection:
         except WireError as error:
             self.connection.close(f"protocol error: {error}")
             return
-        if frames:
-            self._frames.extend(frames)
-            self._frames_bytes += sum(map(len, frames)) + FRAME_COST_BYTES * len(frames)
+        self._fed(frames)
+
+    def _fed(self, frames: list[bytes]) -> None:
+        self._frames.extend(frames)
+        self._frames_bytes += sum(map(len, frames)) + FRAME_COST_BYTES * len(frames)
         self._connections.batcher.kick()
 
     def step(self) -> bool:
@@ -159,6 +165,7 @@ class ClientConnections:
     """All connections, by number and by client.
 
     Attributes:
+        receive: takes the bytes of each client.
         on_frame: called with each frame that is not for the hot path.
         on_gone: called once for each connection that ends.
     """
@@ -168,6 +175,7 @@ class ClientConnections:
 
     def __init__(self, env: Env, batcher: Batcher) -> None:
         self.batcher = batcher
+        self.receive: Callable[[ClientConnection, bytes], None] = ClientConnection.received
         self.fair_queue = FairQueue(env)
         self.budget = MemoryBudget(CLIENTS_INPUT_MAX_BYTES, "unread requests")
         self._by_number: dict[int, ClientConnection] = {}
@@ -184,7 +192,7 @@ class ClientConnections:
         self._by_number[client.number] = client
         self._by_client[client_id] = client
         connection.on_closed = lambda reason: self._closed(client, reason)
-        connection.on_data = client.received
+        connection.on_data = MethodType(self.receive, client)
 
     def drop_client(self, client_id: bytes, reason: str = "its process has ended") -> None:
         """Close a client's connection, and drop its requests that no batch contains yet."""

@@ -17,9 +17,10 @@ from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.batcher import LONG_S, Batcher, batch_of, header_of
+from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
 from tenure.cluster.server.context import TICK, ServerContext
-from tenure.cluster.server.events import EpochClock
+from tenure.cluster.server.events import EpochClock, EventHistory
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
@@ -65,7 +66,9 @@ class Server(ServerContext):
         self.connections.on_frame = self.requests.on_frame
         self.connections.on_gone = self._connection_gone
         if COMPILED.describes(self):
-            self.apply = OrdinaryBatches(self, LEVEL, LONG_S).apply  # type: ignore[method-assign]
+            ordinary = OrdinaryBatches(self, LEVEL, LONG_S)
+            self.connections.receive = ordinary.received
+            self.batcher._seal, self.apply = ordinary.seal, ordinary.apply  # type: ignore[method-assign]
 
     def _connection_gone(self, client: ClientConnection) -> None:
         self.waits.queues.drop_connection(client.number)
@@ -304,7 +307,10 @@ class Server(ServerContext):
 
 COMPILED: Final = Reference({
     Server: ("apply", "_keep_events", "_learn_cluster_id", "_answer", "_arm_sweep"),
-    Batcher: ("applied", "_pace", "_hand_out", "_go_on", "kick"),
+    Batcher: ("applied", "_pace", "_hand_out", "_go_on", "kick", "_seal"),
+    ClientConnection: ("received", "_feed", "_fed", "_note_size"),
+    ClusterClock: ("applied", "stamp"),
+    EventHistory: ("add",),
     ClientConnections: ("write",),
     EpochClock: ("compare",),
     WatchHandler: ("events_added",),

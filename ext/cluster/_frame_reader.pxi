@@ -50,6 +50,9 @@ cdef class FrameReader:
         Raises:
             WireError: a frame is empty or longer than ``frame_max``, in this call or an earlier one. Close the connection.
         """
+        return self._feed(data)
+
+    cdef list _feed(self, bytes data):
         cdef const uint8_t *at = <const uint8_t *>PyBytes_AS_STRING(data)
         cdef const uint8_t *end = at + PyBytes_GET_SIZE(data)
         cdef list diverted = []

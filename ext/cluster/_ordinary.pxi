@@ -25,7 +25,8 @@ cdef bytes entry_record(object header, uint64_t position, uint64_t index, uint64
     memcpy(at, PyBytes_AS_STRING(command), size)
     cdef uint64_t seed = (<uint64_t>header.seed + position) & 0xffffffff
     memcpy(start, PyBytes_AS_STRING(<bytes>header.mark), 4)
-    write_little(start + 4, crc32(memoryview(record)[8:], seed), 4)
+    checked = PyMemoryView_FromMemory(<char *>start + 8, RECORD_BYTES - 8 + size, PyBUF_READ)
+    write_little(start + 4, crc32(checked, seed), 4)
     return record
 
 
@@ -117,8 +118,19 @@ cdef class OrdinaryPath:
         elif not self._add(command, index, term):
             self._leader._sync(index)
         elif self._members.majority == 1:
-            self._runtime.env.call_soon(self._leader._synced)
+            self._runtime.env.call_soon(self._synced)
         return index
+
+    def _synced(self):
+        """As ``Replication._synced``, in a group of one whose journal has written at once."""
+        if self._engine.role == LEADER and not self._runtime.stopped and not self._leader._syncing:
+            try:
+                self._commit()
+            except Exception as error:
+                self._runtime.guard(_raise, error)
+            if self._disk.settled == self._disk.end:
+                return
+        self._leader._synced()
 
     def on_frame(self, str peer_id not None, bytes payload not None):
         """As ``RaftNode._on_frame``."""
@@ -283,7 +295,10 @@ cdef class OrdinaryPath:
             return 0
         log._applying = True
         try:
-            log._apply_command(index, entry[2], command)
+            try:
+                self._runtime.machine.apply(entry[1], entry[2], command)
+            except Exception as error:
+                log._apply_failed(index, entry[2], error)
             log.applied_index = index
         finally:
             log._applying = False

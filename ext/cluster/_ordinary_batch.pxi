@@ -1,12 +1,14 @@
-# The ordinary way of a committed batch to its replies. Included by _wire.pyx.
+# The ordinary way of a request into a batch, and of a committed batch to its replies. Included by _wire.pyx.
 
+# As in cluster/server/events.py.
 cdef enum:
-    CLOCK_SET_MS = 1000   # as in cluster/server/events.py
+    CLOCK_SET_MS = 1000
+    BATCH_COST_BYTES = 256
 
 
 @cython.final
 cdef class OrdinaryBatches:
-    """What ``Server.apply`` does with a batch of the present epoch when nothing is out of the ordinary, in one step.
+    """How the server reads requests, proposes a batch of the present epoch, and applies it, when nothing is out of the ordinary.
 
     It works on the state of the server and its parts, and has none of its own. The functions in Python are the reference.
 
@@ -19,7 +21,8 @@ cdef class OrdinaryBatches:
     cdef object _server
     cdef object _otherwise
     cdef object _env
-    cdef object _replays
+    cdef object _clock
+    cdef object _log
     cdef object _events
     cdef object _cluster_clock
     cdef object _batcher
@@ -35,7 +38,8 @@ cdef class OrdinaryBatches:
         self._server = server
         self._otherwise = server.apply
         self._env = server.env
-        self._replays = server.log.replays
+        self._clock = server.env.clock
+        self._log = server.log
         self._events = server.events
         self._cluster_clock = server.cluster_clock
         self._batcher = server.batcher
@@ -46,6 +50,54 @@ cdef class OrdinaryBatches:
         self._clients = server.connections._by_number
         self._level = level
         self._long_s = long_s
+
+    def received(self, client, bytes data not None):
+        """As ``ClientConnection.received``."""
+        if client._frames or client._unread or client._noted:
+            client.received(data)
+            return
+        cdef FrameReader reader = client.reader
+        cdef list frames
+        try:
+            frames = reader._feed(data)
+        except WireError as error:
+            client.connection.close(f"protocol error: {error}")
+            return
+        if frames:
+            client._fed(frames)
+            client._connections.fair_queue.serve(client)
+        else:
+            self._kick()
+        if frames or reader._part_room:
+            client._note_size()
+
+    cdef int _kick(self) except -1:
+        """As ``Batcher.kick``."""
+        batcher = self._batcher
+        cdef RequestQueue queue = self._queue
+        if queue._tail - queue._head > queue._dead and queue._epoch and batcher._flying is None and not batcher._scheduled:
+            batcher._scheduled = True
+            self._env.call_soon(batcher._seal)
+        return 0
+
+    def seal(self):
+        """As ``Batcher._seal``."""
+        batcher, cluster_clock = self._batcher, self._cluster_clock
+        batcher._scheduled = False
+        if batcher._flying is not None or not self._queue._epoch:
+            return
+        cdef double since_s = <double>self._clock() - <double>cluster_clock._base_at
+        cdef Batch batch = self._queue.seal(<int64_t>cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
+        if batch is None:
+            batcher._go_on()
+            return
+        batcher._flying, batcher._index, batcher._term = batch, 0, self._queue._epoch
+        index = self._log.propose(batch.batch)
+        if index is None:
+            batcher._flying = None
+            batcher._hand_out(batch.refuse(batcher._refusal()))
+        elif batcher._flying is batch:
+            batcher._index = index
 
     def apply(self, index, term, bytes command not None):
         """As ``Server.apply``."""
@@ -60,14 +112,15 @@ cdef class OrdinaryBatches:
                 or not self._server._knows_cluster):
             self._otherwise(index, term, command)
             return
-        cdef double started = self._env.clock()
+        cdef double started = self._clock()
         cdef tuple applied = table.apply(command)
-        cdef double took_s = <double>self._env.clock() - started
+        now = self._clock()
+        cdef double took_s = <double>now - started
         time_ms = table.time_ms
-        self._cluster_clock.applied(time_ms)
+        self._cluster_clock._last_ms, self._cluster_clock._last_at = time_ms, now
         cdef bytes events = <bytes>applied[1]
         if events:
-            self._keep(index, events, time_ms)
+            self._keep(index, events, time_ms, table.next_event)
         if not self._queue._epoch:
             return
         if events and (self._waiters.count or self._requests.revocations):
@@ -80,16 +133,20 @@ cdef class OrdinaryBatches:
         if deadline >= 0 and (self._server._sweep_timer is None or deadline < self._server._sweep_ms):
             self._server._arm_sweep()
 
-    cdef int _keep(self, object index, bytes events, object time_ms) except -1:
+    cdef int _keep(self, object index, bytes events, object time_ms, object next_event) except -1:
         """As ``Server._keep_events``."""
-        cdef object clock = self._events.clock
-        cdef object known = clock.offset_ms
-        cdef int64_t wall_ms
-        if not self._replays(index):
-            wall_ms = <int64_t>(<double>self._env.wall() * 1000)
-            if known is None or not -CLOCK_SET_MS <= wall_ms - <int64_t>time_ms - <int64_t>known <= CLOCK_SET_MS:
+        history = self._events
+        clock = history.clock
+        known = clock.offset_ms
+        cdef int64_t wall_ms = <int64_t>(<double>self._env.wall() * 1000)
+        if known is None or not -CLOCK_SET_MS <= wall_ms - <int64_t>time_ms - <int64_t>known <= CLOCK_SET_MS:
+            if not self._log.replays(index):
                 clock.compare(time_ms, wall_ms, leading=self._batcher.serving)
-        self._events.add(events, self._server.table.next_event, time_ms)
+        cdef Py_ssize_t size = <Py_ssize_t>history._bytes + PyBytes_GET_SIZE(events) + BATCH_COST_BYTES
+        (<list>history._batches).append((history.next, events, time_ms, clock))
+        history._bytes, history.next = size, next_event
+        if size > <Py_ssize_t>history._bytes_max:
+            history._trim()
         return 0
 
     cdef int _answer(self, object index, object term, bytes replies, double took_s) except -1:
@@ -103,7 +160,7 @@ cdef class OrdinaryBatches:
         batcher._flying = None
         if took_s > self._long_s or batch.count >= self._queue.max_ops:
             batcher._pace(batch.count, took_s)
-        frames, slow = batch.route(replies)
+        frames, slow = batch._deliver(<const uint8_t *>PyBytes_AS_STRING(replies), PyBytes_GET_SIZE(replies), False)
         if slow:
             batcher._hand_out((frames, slow))
         else:
@@ -113,6 +170,4 @@ cdef class OrdinaryBatches:
                     client.connection.write(data)
             if batcher._afterwards:
                 batcher._go_on()
-        if self._queue._tail != self._queue._head:
-            batcher.kick()
-        return 0
+        return self._kick()

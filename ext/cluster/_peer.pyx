@@ -2,7 +2,9 @@
 """The messages between raft nodes, and the ordinary way of an entry between them. ``cluster/raft/messages.py`` describes the fields."""
 
 cimport cython
+from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy, strlen
 from zlib import crc32

@@ -101,7 +101,7 @@ cdef class RequestQueue:
             raise ValueError("the operation is not exactly one msgpack array")
         self._append(0, <uint64_t>ticket, -1, SLOW, data, size)
 
-    def seal(self, int64_t stamp_ms):
+    cpdef Batch seal(self, int64_t stamp_ms):
         """Take the oldest operations as a batch of the present epoch.
 
         Args:

@@ -122,6 +122,7 @@ class ManualEnv(RealEnv):
         self._thread = 0
         self.io: IoThread | None = None
         self._ahead_s = 0.0
+        self.call_soon, self.call_from_thread = self._counted_soon, self._counted_from_thread
         self.clock = self._time
         started, wall_s = clock.now(), self.wall()
         self.wall = lambda: wall_s + self.clock() - started
@@ -142,14 +143,14 @@ class ManualEnv(RealEnv):
             self._looked_through_at = max(TIMERS_FEW, 2 * len(self._timers))
         return timer
 
-    def call_soon(self, fn: Callable[..., object], *args: object) -> Handle:
+    def _counted_soon(self, fn: Callable[..., object], *args: object) -> Handle:
         self._under_way.append(None)
-        return super().call_soon(self._run, fn, args)
+        return self._loop.call_soon(self._run, fn, args)
 
-    def call_from_thread(self, fn: Callable[..., object], *args: object) -> None:
+    def _counted_from_thread(self, fn: Callable[..., object], *args: object) -> None:
         self._under_way.append(None)
         try:
-            super().call_from_thread(self._run, fn, args)
+            self._loop.call_soon_threadsafe(self._run, fn, args)
         except RuntimeError:
             self._under_way.popleft()
             raise

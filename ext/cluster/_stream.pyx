@@ -1,0 +1,115 @@
+# cython: auto_pickle=False, autotestdict=False
+"""What a node's connections do for every read and write. The classes of ``cluster/net`` inherit it, and add how they begin and end."""
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.stdint cimport uint8_t, uint32_t
+from libc.string cimport memcpy
+
+from cluster._cursor cimport load_u32
+
+cdef enum:
+    PREFIX = 4
+
+
+cdef class Traffic:
+    """The attributes of ``Stream`` that every read and write needs."""
+
+    cdef public object transport
+    cdef public object reason
+    cdef public double heard_at
+    cdef object _clock
+
+
+cdef class ClientTraffic(Traffic):
+    """Bytes of a client. ``budget``, if there is one, hears when more than ``small_bytes`` wait to be sent."""
+
+    cdef public object _deliver
+    cdef readonly object _budget
+    cdef Py_ssize_t _small_bytes
+    cdef bint _noted
+
+    def __init__(self, clock, budget, Py_ssize_t small_bytes):
+        self._clock = clock
+        self._budget = budget
+        self._small_bytes = small_bytes
+
+    def write(self, data):
+        cdef Py_ssize_t size
+        transport = self.transport
+        # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
+        if self.reason is not None or transport.is_closing():
+            return
+        transport.write(data)
+        if self._budget is not None and self.reason is None:
+            size = transport.get_write_buffer_size()
+            if size > self._small_bytes or self._noted:
+                self._noted = size > self._small_bytes
+                self._budget.note(self, size)
+
+    def data_received(self, data):
+        if self.reason is None:
+            self.heard_at = self._clock()
+            self._deliver(data)
+
+
+cdef class PeerTraffic(Traffic):
+    """Frames of a peer that has proven itself. ``sink.on_frame`` gets each that is not empty. One over ``frame_max`` closes the stream."""
+
+    cdef readonly str peer
+    cdef object _sink
+    cdef uint32_t _frame_max
+    cdef uint8_t _prefix[PREFIX]
+    cdef bytes _payload         # None while the prefix is read
+    cdef Py_ssize_t _filled     # bytes of the prefix, or of the payload
+
+    def __init__(self, clock, str peer, sink, uint32_t frame_max):
+        self._clock = clock
+        self.peer = peer
+        self._sink = sink
+        self._frame_max = frame_max
+
+    cpdef bint write(self, frames) except -1:
+        """Queue whole frames. Returns False if the connection is closed, also if this has filled its buffer and closed it."""
+        if self.reason is not None or self.transport.is_closing():
+            return False
+        self.transport.write(frames)
+        return self.reason is None
+
+    def data_received(self, bytes data not None):
+        cdef const char *at = PyBytes_AS_STRING(data)
+        cdef const char *end = at + PyBytes_GET_SIZE(data)
+        cdef uint32_t size
+        if self.reason is None:
+            self.heard_at = self._clock()
+        # The sink may close this connection.
+        while at < end and self.reason is None:
+            if self._payload is not None:
+                if self._fill(PyBytes_AS_STRING(self._payload), PyBytes_GET_SIZE(self._payload), &at, end):
+                    payload, self._payload = self._payload, None
+                    self._sink.on_frame(self.peer, payload)
+            elif self._fill(<char *>self._prefix, PREFIX, &at, end):
+                size = load_u32(self._prefix)
+                if size > self._frame_max:
+                    self.close(f"a frame of {size} bytes; the limit is {self._frame_max}", abort=True)
+                elif size:
+                    self._payload = PyBytes_FromStringAndSize(NULL, size)
+
+    cdef bint _fill(self, char *to, Py_ssize_t size, const char **at, const char *end) noexcept:
+        """Copy what is missing of ``size`` bytes. Returns whether they are complete."""
+        cdef Py_ssize_t step = min(size - self._filled, end - at[0])
+        memcpy(to + self._filled, at[0], step)
+        at[0] += step
+        self._filled += step
+        if self._filled < size:
+            return False
+        self._filled = 0
+        return True
+
+
+cdef class LiveStreams(dict):
+    """The connection that is in use for each peer."""
+
+    def send_encoded(self, peer, frame):
+        """See ``ports.PeerNetwork``."""
+        cdef PeerTraffic stream = (<dict>self).get(peer)
+        return stream is not None and PeerTraffic.write(stream, frame)
