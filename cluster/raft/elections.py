@@ -19,7 +19,7 @@ from tenure.cluster.raft.runtime import Runtime
 
 logger = logging.getLogger(__name__)
 
-QUICK_SPREAD: Final = 0.3
+QUICK_SPREAD: Final = 0.05
 """Followers that lose their leader's connection at the same moment stand at random times within this part of the timeouts' range."""
 
 

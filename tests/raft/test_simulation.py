@@ -206,7 +206,7 @@ LATE = {
     "without trim-echo": 13,
     "without forward-echo": 21,
     "without oneconn and snapkeep-echo": 15,
-    "without snapseq and failstop-pieces": 25,
+    "without snapseq and failstop-pieces": 39,
     "without snapseq-pieces": 21,
 }
 """The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
