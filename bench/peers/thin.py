@@ -3,44 +3,37 @@
     python -m bench.peers.thin SYSTEM ADDRESS CONNECTIONS SECONDS
 
 It acquires a name that was never used before, releases it, and goes on with the next. Only what every client must send is sent.
+This module connects and makes the requests. ``bench/pairs.c`` sends them, since Python would be slower than the fastest servers.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import select
 import socket
 import struct
+import subprocess
 import sys
-import time
-from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import count
-from statistics import median
 from typing import Any, Protocol
 
+from bench.build import compiled
 from bench.group import greet
-from tenure.cluster.protocol.codec import frame, pack, unpack
-from tenure.cluster.protocol.codes import Op, Outcome, Status
+from tenure.cluster.protocol.codec import frame, pack
+from tenure.cluster.protocol.codes import Op, Outcome
 
 LEASE_MS = 60_000
 WARM_UP_S = 0.4
+# Places in a request that bench/pairs.c fills in.
+NUMBER = b"########"
+TOKEN = int.from_bytes(b"$$$$$$$$", "big")
 
 
 class Wire(Protocol):
-    """One connection's way to speak. ``done`` says whether the reply is whole, and raises if it is no success."""
+    """The two requests of one connection."""
 
     def acquire(self, name: bytes) -> bytes: ...
     def release(self, name: bytes) -> bytes: ...
-    def done(self, data: bytes) -> bool: ...
-
-
-def wait(connection: socket.socket, wire: Wire) -> None:
-    """Read one reply."""
-    data = b""
-    while not wire.done(data):
-        data += connection.recv(65536)
 
 
 def check(succeeded: bool, data: bytes) -> bool:
@@ -60,39 +53,19 @@ class Echo:
 
     release = acquire
 
-    def done(self, data: bytes) -> bool:
-        return len(data) == 64
-
 
 class Tenure:
     def __init__(self, connection: socket.socket) -> None:
         welcome = greet(connection)
         assert welcome is not None
         self._epoch = welcome.epoch
-        self._seed = os.urandom(8)
-        self._request = 0
-        self._id = b""
-        self._token = 0
-
-    def _frame(self, operation: list[Any]) -> bytes:
-        self._request += 1
-        return frame(pack([self._request, self._epoch, operation]))
+        self._id = os.urandom(4).hex().encode() + NUMBER
 
     def acquire(self, name: bytes) -> bytes:
-        self._id = self._seed + self._request.to_bytes(8, "big")
-        return self._frame([Op.ACQUIRE, self._id, name, LEASE_MS, 1, 0, 0, b"", b""])
+        return frame(pack([1, self._epoch, [Op.ACQUIRE, self._id, name, LEASE_MS, 1, 0, 0, b"", b""]]))
 
     def release(self, name: bytes) -> bytes:
-        return self._frame([Op.RELEASE, self._id, name, self._token, Outcome.COMPLETED])
-
-    def done(self, data: bytes) -> bool:
-        while len(data) >= 4 and len(data) >= (end := 4 + int.from_bytes(data[:4], "big")):
-            request, answer = unpack(data[4:end])[:2]
-            if request == self._request:
-                self._token = answer[1] if len(answer) > 1 else 0
-                return check(answer[0] == Status.OK, data)
-            data = data[end:]
-        return False
+        return frame(pack([2, self._epoch, [Op.RELEASE, self._id, name, TOKEN, Outcome.COMPLETED]]))
 
 
 class Redis:
@@ -114,9 +87,6 @@ class Redis:
     def release(self, name: bytes) -> bytes:
         return self._command(b"EVALSHA", self._script, b"1", name, self._token)
 
-    def done(self, data: bytes) -> bool:
-        return data.endswith(b"\r\n") and check(data in (b"+OK\r\n", b":1\r\n"), data)
-
 
 class ZooKeeper:
     """An ephemeral node, created and deleted."""
@@ -132,11 +102,6 @@ class ZooKeeper:
 
     def release(self, name: bytes) -> bytes:
         return frame(struct.pack(">iii", 2, 2, len(name) + 1) + b"/" + name + struct.pack(">i", -1))
-
-    def done(self, data: bytes) -> bool:
-        if len(data) < 4 or len(data) < 4 + int.from_bytes(data[:4], "big"):
-            return False
-        return check(data[16:20] == bytes(4), data)
 
 
 def varint(value: int) -> bytes:
@@ -163,8 +128,10 @@ class Etcd:
         connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + self._part(4, 0, b"") + self._part(8, 0, struct.pack(">I", 1 << 30), 0))
         self._lease = int.from_bytes(os.urandom(4), "big") + 1
         connection.sendall(self._call(b"/etcdserverpb.Lease/LeaseGrant", field(1, LEASE_MS // 1000) + field(2, self._lease)))
-        wait(connection, self)
-        self._token = os.urandom(16)
+        data = b""
+        while not self._granted(data):
+            data += connection.recv(65536)
+        self._token = os.urandom(8).hex().encode()
 
     def _part(self, kind: int, flags: int, payload: bytes, stream: int = 0) -> bytes:
         return len(payload).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + payload
@@ -183,14 +150,15 @@ class Etcd:
         ours = field(2, 3) + field(3, name) + field(7, self._token)
         return self._call(b"/etcdserverpb.KV/Txn", field(1, ours) + field(2, field(3, field(1, name))))
 
-    def done(self, data: bytes) -> bool:
+    def _granted(self, data: bytes) -> bool:
+        """Whether the reply to the request for a lease is whole."""
         message = b""
         while len(data) >= 9 and len(data) >= (end := 9 + int.from_bytes(data[:3], "big")):
             kind, flags, stream = struct.unpack(">BBI", data[3:9])
             if kind == 0:
                 message += data[9:end]
             elif kind == 1 and flags & 1 and stream == self._stream:
-                # After the length comes the header; then "succeeded", or the lease's id.
+                # After the length comes the header; then the lease's id.
                 return check(len(message) > 7 and message[7 + message[6]] == 2 << 3, data)
             data = data[end:]
         return False
@@ -202,64 +170,21 @@ WIRES: dict[str, type[Any]] = {
 }  # fmt: skip
 
 
-class Connection:
-    """Acquires and releases one name after the other."""
-
-    def __init__(self, system: str, address: str, names: Iterator[bytes]) -> None:
-        host, port = address.split(":")
-        self.socket = socket.create_connection((host, int(port)), 10)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._wire: Wire = WIRES[system](self.socket)
-        self._names = names
-        self._data = b""
-        self._holds = False
-
-    def begin(self) -> None:
-        self._name = next(self._names)
-        self._begun = time.perf_counter()
-        self.socket.sendall(self._wire.acquire(self._name))
-
-    def receive(self) -> float | None:
-        """Read, and send the next request if the reply is whole. Returns how long an acquire took when its name is released."""
-        data = self.socket.recv(65536)
-        if not data:
-            raise ConnectionResetError("the server closed the connection")
-        self._data += data
-        if not self._wire.done(self._data):
-            return None
-        self._data = b""
-        self._holds = not self._holds
-        if self._holds:
-            self._took = time.perf_counter() - self._begun
-            self.socket.sendall(self._wire.release(self._name))
-            return None
-        self.begin()
-        return self._took
-
-
 def measure(system: str, address: str, connections: int, seconds: float) -> dict[str, float]:
-    names = (b"%s-%d" % (os.urandom(6).hex().encode(), i) for i in count())
+    host, port = address.split(":")
+    kind, lines = WIRES[system], {}
+    command = [str(compiled("pairs")), kind.__name__.lower(), str(WARM_UP_S), str(seconds)]
     with ExitStack() as stack:
-        poll = stack.enter_context(select.epoll())
-        by_number = {}
         for _ in range(connections):
-            connection = Connection(system, address, names)
-            stack.enter_context(connection.socket)
-            by_number[connection.socket.fileno()] = connection
-            poll.register(connection.socket, select.EPOLLIN)
-        for connection in by_number.values():
-            connection.begin()
-        begin = time.perf_counter() + WARM_UP_S
-        cpu = 0.0
-        took: list[float] = []
-        while (now := time.perf_counter()) < begin + seconds:
-            if not cpu and now >= begin:
-                cpu = time.process_time()
-                took.clear()
-            for number, _ in poll.poll(10):
-                if (acquire := by_number[number].receive()) is not None:
-                    took.append(acquire)
-        return {"per_s": len(took) / seconds, "p50_us": median(took) * 1e6, "client": (time.process_time() - cpu) / seconds}
+            connection = stack.enter_context(socket.create_connection((host, int(port)), 10))
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            wire: Wire = kind(connection)
+            name = os.urandom(6).hex().encode() + NUMBER
+            lines[connection.fileno()] = f"{connection.fileno()} {wire.acquire(name).hex()} {wire.release(name).hex()}\n"
+        done = subprocess.run(command, input="".join(lines.values()), pass_fds=list(lines), capture_output=True, text=True, check=False)
+    check(done.returncode == 0, done.stderr.encode())
+    figures: dict[str, float] = json.loads(done.stdout)
+    return figures
 
 
 if __name__ == "__main__":
