@@ -126,7 +126,7 @@ class AcquireRequest(Request):
         if self.session is not None:
             session, self._revoked = self.session.id, self.session.revoked
         what: Any = list(spec.names) if self._many else spec.names[0]
-        op = (int(Op.ACQUIRE_ALL if self._many else Op.ACQUIRE), self._acq_id, what, spec.lease_ms, spec.max_leaders,
+        op = (Op.ACQUIRE_ALL if self._many else Op.ACQUIRE, self._acq_id, what, spec.lease_ms, spec.max_leaders,
               spec.min_ms, session, spec.node_id, spec.metadata)  # fmt: skip
         # The first attempt does not wait: most names are free, and the raft leader is quickest with a plain acquisition.
         left_ms = math.ceil((self._wait_until - now) * 1000) if self._in_line or (self._many and spec.wait_ms) else 0
@@ -313,7 +313,7 @@ class AcquireRequest(Request):
 
     def _confirmed(self, lease: LeaseState, status: str, deadline: float) -> None:
         if status == "held":
-            lease.own_deadline = max(lease.own_deadline, deadline)
+            lease.prolong(deadline)
         elif status in ("not_held", "revoked"):
             lease.end(LossReason(status))
         elif self._owed:

@@ -6,8 +6,9 @@ import functools
 import json
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from tenure.cluster._wire import is_valid_name
 from tenure.cluster.errors import UsageError
@@ -34,7 +35,8 @@ TIMEOUT_MIN_S: Final = 0.001
 TIMEOUT_MAX_S: Final = 24 * 3600.0
 
 
-class AcquireSpec(NamedTuple):
+@dataclass(slots=True)
+class AcquireSpec:
     """The checked arguments of an acquisition. Times are in milliseconds. ``acquire`` has one name."""
 
     names: tuple[bytes, ...]

@@ -15,6 +15,7 @@ from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.held_leases import HeldLeases
 from tenure.cluster.client.io_thread import IoThread, on_io_thread
 from tenure.cluster.client.operations import Operation
+from tenure.cluster.client.ordinary import use_compiled_form
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.results import TaskWaiter, ThreadWaiter
 from tenure.cluster.client.shutdown import FLUSH_S, Shutdown
@@ -61,6 +62,7 @@ class Client:
         self._id = env.entropy(16)
         self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         self.held = HeldLeases(self.dispatcher)
+        use_compiled_form(self.dispatcher, self.held)
         self.sessions = Sessions(self.dispatcher, self.held, self.node_id)
         self.registrations = Registrations(self.dispatcher)
         self.dispatcher.listeners = (self.sessions, self.held, self.registrations)

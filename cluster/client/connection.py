@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from types import MethodType
 from typing import Any, Final, Protocol
 
 from tenure.cluster.client.request import Request
@@ -29,12 +30,19 @@ ASKED_MAX_BYTES: Final = 512
 # Requests of callers' own threads have numbers of their own, above all others.
 ASKED_FROM: Final = 1 << 40
 _PING = (int(Op.PING),)
-_asked: Final = itertools.count(ASKED_FROM)
+asked_numbers: Final = itertools.count(ASKED_FROM)
+
+
+def checked_reply(reply: Any) -> list[Any]:
+    """Raises ValueError unless this is a list that begins with a status."""
+    if type(reply) is not list or not reply or type(reply[0]) is not int:
+        raise ValueError("not an answer")
+    return reply
 
 
 class ConnectionOwner(Protocol):
-    def post(self, work: Callable[..., object], *args: Any) -> bool:
-        """Run ``work`` on the I/O thread soon, and ``flush`` afterwards. From any thread."""
+    receive: Callable[[NodeConnection, bytes], None]
+    """``NodeConnection.received``, or its compiled form."""
 
     def replied(self, connection: NodeConnection, request: Request, reply: list[Any], base: float) -> None:
         """``base``: when the frame was sent from which the reply's times count, by the env's clock."""
@@ -82,11 +90,12 @@ class NodeConnection:
 
     def __init__(self, env: Env, stream: Connection, welcome: Welcome, address: str, owner: ConnectionOwner) -> None:
         self._env = env
-        self._post = owner.post
         self._owner = owner
         self._stream = stream
         self._tail = b""
         self._out: list[bytes] = []
+        # How often the I/O thread came for callers' frames, and that number when it was last woken for them.
+        self._flushes, self._woken_after = 0, -1
         self._sent = SentLog()
         self._next_rid = 1
         self._closed = False
@@ -101,19 +110,16 @@ class NodeConnection:
         self.heard_at = env.clock()
         self.round_trip_s = 0.0
         stream.on_closed = self._on_closed
-        stream.on_data = self._on_data
+        stream.on_data = MethodType(owner.receive, self)
 
-    def ask(self, request: Request, operation: Sequence[Any], epoch: int, now: float, *, wait: bool) -> list[Any] | None:
+    def ask(self, request: Request, operation: Sequence[Any], epoch: int, now: float, *, wait: bool) -> bytes | None:
         """Send a request, on its caller's thread if nobody else uses the connection, and maybe ``wait`` for the reply there.
 
         Returns:
-            The reply. Empty: the I/O thread will read it. None: it is too much, and nothing was sent.
-
-        Raises:
-            ValueError: the reply is malformed.
+            The reply's payload. Empty: the I/O thread will read it. None: it is too much, and nothing was sent.
         """
         waiting = self.waiting
-        rid = request.rid = next(_asked)
+        rid = request.rid = next(asked_numbers)
         request.sent_at = now
         request.asked_among = waiting
         data = frame(pack((rid, epoch, operation)))
@@ -121,15 +127,24 @@ class NodeConnection:
             return None
         payload = self._stream.ask(waiting, rid, request, data, ASK_WITHIN_MS if wait and not self._pings else 0)
         if payload is None:
-            # The I/O thread writes the requests of all callers together.
             waiting[rid] = request
-            self._post(self._out.append, data)
-        if not payload:
-            return []
-        reply: list[Any] = unpack(payload)[1]
-        if type(reply) is not list or not reply or type(reply[0]) is not int:
-            raise ValueError("not an answer")
-        return reply
+            self.send_soon(data)
+        return payload or b""
+
+    def send_soon(self, data: bytes) -> None:
+        """Leave a frame to the I/O thread, which writes those of all callers together. It is woken as in ``Dispatcher.post``."""
+        self._out.append(data)
+        flushes = self._flushes
+        if self._woken_after != flushes:
+            try:
+                self._env.call_from_thread(self._flush_for_callers)
+            except RuntimeError:
+                return  # That thread has ended, which the caller finds out by itself.
+            self._woken_after = flushes
+
+    def _flush_for_callers(self) -> None:
+        self._flushes += 1
+        self.flush()
 
     def send(self, request: Request, operation: Sequence[Any], epoch: int, now: float) -> None:
         """Queue one request. ``flush`` writes it. ``now`` must be read from the clock before this call."""
@@ -171,10 +186,11 @@ class NodeConnection:
 
     def flush(self) -> None:
         if self._out:
-            data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
-            self._out.clear()
+            # Callers' threads may append meanwhile.
+            frames = self._out[:]
+            del self._out[: len(frames)]
             if not self._closed:
-                self._stream.write(data)
+                self._stream.write(b"".join(frames))
 
     def forget(self, request: Request) -> None:
         """The request's reply is not wanted any more."""
@@ -203,7 +219,7 @@ class NodeConnection:
         if not self._closed:
             self._owner.connection_closed(self, reason)
 
-    def _on_data(self, data: bytes) -> None:
+    def received(self, data: bytes) -> None:
         if self._closed:
             return
         self.heard_at = self._env.clock()
@@ -232,9 +248,7 @@ class NodeConnection:
         """Handle one frame. Raises ValueError if it is malformed."""
         if type(message) is not list or not 2 <= len(message) <= 3 or type(message[0]) is not int:
             raise ValueError("not a reply")
-        rid, reply = message[0], message[1]
-        if type(reply) is not list or not reply or type(reply[0]) is not int:
-            raise ValueError("not an answer")
+        rid, reply = message[0], checked_reply(message[1])
         if rid == 0:
             self._owner.pushed(self, reply)
             return

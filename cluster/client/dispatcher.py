@@ -15,15 +15,16 @@ from collections.abc import Callable, Sequence, Sized
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from tenure.cluster.client.connection import NodeConnection
+from tenure.cluster.client.connection import NodeConnection, checked_reply
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.deadlines import Deadlines
 from tenure.cluster.client.leader_link import LeaderLink, LinkOwner
 from tenure.cluster.client.replies import ASK_AGAIN, Reply, Trouble
 from tenure.cluster.client.request import Request, RequestState
-from tenure.cluster.client.results import ThreadWaiter, Waiter, look_for_closed_loops
+from tenure.cluster.client.results import Waiter, look_for_closed_loops
 from tenure.cluster.platform.env import in_forked_children
 from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES, CLOCK_DRIFT
 from tenure.cluster.protocol.operations import ID_BYTES
@@ -199,24 +200,29 @@ class Dispatcher(LinkOwner):
         now = self.clock()
         request.deadline = deadline
         request.state = RequestState.ASKED
+        waiter = request.waiter
+        payload = connection.ask(request, request.operation(now), link.epoch, now, wait=waiter is not None and waiter.reads)
+        if payload is None:
+            request.state = RequestState.NEW
+            return False
+        if payload:
+            self._answered(connection, request, payload)
+        else:
+            self._asked[request] = None
+            self.ensure_beat()
+        return True
+
+    def _answered(self, connection: NodeConnection, request: Request, payload: bytes) -> None:
+        """A caller's own thread has read its reply."""
         try:
-            wait = isinstance(request.waiter, ThreadWaiter)
-            reply = connection.ask(request, request.operation(now), link.epoch, now, wait=wait)
-            if reply is None:
-                request.state = RequestState.NEW
-                return False
-            if not reply:
-                self._asked[request] = None
-                self.ensure_beat()
-                return True
+            reply = checked_reply(unpack(payload)[1])
             if request.settles(reply):
                 request.state = RequestState.DONE
-                request.on_reply(reply, now)
+                request.on_reply(reply, request.sent_at)
             else:
-                self.post(self.replied, connection, request, reply, now)
+                self.post(self.replied, connection, request, reply, request.sent_at)
         except (ValueError, IndexError, TypeError):
             self.post(request.on_malformed)
-        return True
 
     def catch_up(self) -> None:
         """Take care of what callers' threads have begun, and what is not over yet."""
@@ -279,7 +285,7 @@ class Dispatcher(LinkOwner):
             # One system call for many ids. A forked child never gets here, so ids are not shared.
             own, width = self._own_half, ID_BYTES - CLIENT_KEY_BYTES
             block = self._env.entropy(width * IDS_AT_ONCE)
-            self._ids.extend(own + block[at : at + width] for at in range(width, len(block), width))
+            self._ids.extend([own + block[at : at + width] for at in range(width, len(block), width)])
             return own + block[:width]
 
     def wall(self) -> float:

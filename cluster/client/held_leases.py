@@ -133,8 +133,8 @@ class HeldLeases(LinkListener):
 
     def _notify(self, lease: LeaseState) -> None:
         # An ended lease takes no new callbacks.
-        if lease.lost.callbacks is not None:
-            for callback in lease.lost.take_callbacks():
+        if lease.callbacks is not None:
+            for callback in lease.take_callbacks():
                 _call(callback)
 
     # Leases without a session have a timer of their own.

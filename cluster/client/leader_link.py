@@ -40,9 +40,6 @@ _PROBE: Final = (int(Op.CANCEL), bytes(16))
 
 
 class LinkOwner(Protocol):
-    def post(self, work: Callable[..., object], *args: Any) -> bool:
-        """Run ``work`` on the I/O thread soon, and send what is queued afterwards. From any thread."""
-
     def needs_link(self) -> bool:
         """Whether a request waits for its reply, or a lease is held."""
 
@@ -85,7 +82,7 @@ class LeaderLink:
         self._hello = hello
         self._owner = owner
         self.chunk_done = owner.chunk_done
-        self.post = owner.post
+        self.receive: Callable[[NodeConnection, bytes], None] = NodeConnection.received
         self._search = LeaderSearch(list(connector.endpoints), env.random)
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._search_timer: Handle | None = None

@@ -42,7 +42,7 @@ class Handle:
     def __init__(self, client: Client, state: LeaseState) -> None:
         self._client = client
         self._state = state
-        self.lost: LostEvent = state.lost
+        self.lost = LostEvent(state)
 
     @property
     def name(self) -> str:

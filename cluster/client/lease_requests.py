@@ -159,6 +159,17 @@ class ExtendRequest(CallerRequest):
         self._lease = lease
         self._lease_ms = lease_ms
 
+    def ask(self) -> bool:
+        lease = self._lease
+        timeout_s = min(self._timeout_s, lease.remaining())
+        # A longer time than ever before is noted on the I/O thread.
+        if timeout_s < ASK_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
+            return False
+        return self._dispatcher.ask(self, self._dispatcher.clock() + timeout_s)
+
+    def settles(self, reply: Reply) -> bool:
+        return bool(reply[0] == Status.OK)
+
     def begin(self) -> None:
         lease = self._lease
         if lease.spent():
@@ -183,7 +194,7 @@ class ExtendRequest(CallerRequest):
                 self.finish(NotHeld())
                 return
             # The lease's timer was set for the old deadline. It looks again by itself.
-            lease.own_deadline = max(lease.own_deadline, deadline)
+            lease.prolong(deadline)
             lease.renewed_at = base
             lease.warned = False
             # While the client closes, the lease is over for its holder, but must last as long as the work that is ending.
@@ -250,7 +261,7 @@ class ReleaseRequest(CallerRequest):
 
     def operation(self, now: float) -> Sequence[Any]:
         lease = self._lease
-        return (int(Op.RELEASE), lease.acq_id, lease.name, lease.token, int(self._outcome))
+        return (Op.RELEASE, lease.acq_id, lease.name, lease.token, self._outcome)
 
     def on_reply(self, reply: Reply, base: float) -> None:
         lease, status = self._lease, reply[0]

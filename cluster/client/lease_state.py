@@ -1,6 +1,6 @@
 """What a holder knows of its lease: until when it certainly holds, and why it is over.
 
-Any thread may look at a lease. Every look reads the clock again. Only the I/O thread moves deadlines, and reading one is reading one
+Any thread may look at a lease. Every look reads the clock again. Deadlines only grow, and reading one is reading one
 float. A lease that is lost stays lost, whatever reply comes late.
 """
 
@@ -91,11 +91,11 @@ class LeaseState:
     __slots__ = (
         "acq_id",
         "auto_extend",
+        "callbacks",
         "detail",
         "given_back",
         "lease_ms",
         "longest_ms",
-        "lost",
         "name",
         "node_id",
         "own_deadline",
@@ -134,7 +134,7 @@ class LeaseState:
         self.warned = False
         self.warnings = 0
         self.timer: Handle | None = None
-        self.lost = LostEvent(self)
+        self.callbacks: dict[object, Callable[[], object]] | None = None
 
     @property
     def shown(self) -> str:
@@ -145,11 +145,18 @@ class LeaseState:
         own = self.own_deadline
         return own if session is None else max(own, session.deadline)
 
+    def prolong(self, deadline: float) -> None:
+        """Move the lease's own deadline, if that makes it later. Any thread may call."""
+        with self.owner.guard:
+            if deadline > self.own_deadline:
+                self.own_deadline = deadline
+
     def over(self) -> bool:
         """Whether the lease is over for its holder. Looks at the clock."""
         if self.reason:
             return True
-        if self.owner.clock() < self.deadline():
+        now = self.owner.clock()
+        if now < self.own_deadline or now < self.deadline():
             return False
         self.owner.expired(self)
         return True
@@ -197,6 +204,12 @@ class LeaseState:
                 self.reason = how
             return reason
 
+    def take_callbacks(self) -> list[Callable[[], object]]:
+        """For the client, once the lease is over: the callbacks of ``LostEvent`` to run."""
+        with self.owner.guard:
+            callbacks, self.callbacks = self.callbacks, None
+        return [] if callbacks is None else list(callbacks.values())
+
 
 class LostEvent:
     """Set when a lease ends against its holder's will: it expired, was revoked, was not renewed, or its coordinator closes.
@@ -205,11 +218,10 @@ class LostEvent:
     ``is_set`` looks at the clock, so it is right even while the I/O thread cannot run.
     """
 
-    __slots__ = ("_lease", "callbacks")
+    __slots__ = ("_lease",)
 
     def __init__(self, lease: LeaseState) -> None:
         self._lease = lease
-        self.callbacks: dict[object, Callable[[], object]] | None = None
 
     @property
     def reason(self) -> LossReason | None:
@@ -298,21 +310,15 @@ class LostEvent:
         with lease.owner.guard:
             late = lease.reason != ""
             if not late:
-                if self.callbacks is None:
-                    self.callbacks = {}
-                self.callbacks[key] = callback
+                if lease.callbacks is None:
+                    lease.callbacks = {}
+                lease.callbacks[key] = callback
         if late:
             callback()
 
         def cancel() -> None:
             with lease.owner.guard:
-                if self.callbacks is not None and key in self.callbacks:
-                    del self.callbacks[key]
+                if lease.callbacks is not None and key in lease.callbacks:
+                    del lease.callbacks[key]
 
         return cancel
-
-    def take_callbacks(self) -> list[Callable[[], object]]:
-        """For the client, once the lease is over: the callbacks to run."""
-        with self._lease.owner.guard:
-            callbacks, self.callbacks = self.callbacks, None
-        return [] if callbacks is None else list(callbacks.values())

@@ -323,7 +323,7 @@ class Session:
 
     def _checked(self, lease: LeaseState, status: str, deadline: float) -> None:
         if status == "held":
-            lease.own_deadline = max(lease.own_deadline, deadline)
+            lease.prolong(deadline)
         elif status == "unknown":
             self._all_checked = False
         else:

@@ -26,6 +26,10 @@ ALIVE_CHECK_S: Final = 1.0
 class Waiter(Protocol):
     """The caller that waits for one result. ``finish`` is called once, on the I/O thread."""
 
+    @property
+    def reads(self) -> bool:
+        """Whether the caller has nothing else to do until then, so that its thread may read the reply itself."""
+
     def finish(self, value: Any, error: BaseException | None = None) -> bool:
         """Hand the result over. Returns False if nobody waits any more."""
 
@@ -75,14 +79,15 @@ class ThreadWaiter:
         done: the result is there.
 
     Args:
-        soon: runs what wakes the thread, now or in a moment.
+        soon: ``Dispatcher.wake_soon``, if the thread waits for just this one request. Only then it ``reads``.
     """
 
-    __slots__ = ("_error", "_lock", "_soon", "_value", "done")
+    __slots__ = ("_error", "_lock", "_soon", "_value", "done", "reads")
 
     def __init__(self, soon: Callable[[Callable[[], object]], object] = _at_once) -> None:
         report_blocked_loop()
         self._soon = soon
+        self.reads = soon is not _at_once
         self._lock = allocate_lock()
         self._lock.acquire()
         self._value: Any = None
@@ -184,6 +189,7 @@ class TaskWaiter:
     """
 
     __slots__ = ("_bridge", "_loop", "_thread", "future", "gone")
+    reads = False
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine
 from types import BuiltinFunctionType
 from typing import Any
 
-from tenure.cluster import _socket
+from tenure.cluster._socket import read_boot_clock
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform import logs
 from tenure.cluster.platform.address import Address
@@ -32,7 +32,7 @@ from tenure.cluster.platform.sockets import SocketListener, open_sockets, set_op
 # A timer may be this late after the machine was suspended.
 TIMER_TRUSTED_S = 60.0
 
-boot_clock: Callable[[], float] = _socket.boot_clock
+boot_clock: Callable[[], float] = read_boot_clock
 """Return seconds on a monotonic clock that counts suspension: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
 

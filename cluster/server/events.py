@@ -67,7 +67,6 @@ class EventHistory:
     def __init__(self, next_event: int) -> None:
         self._batches: list[tuple[int, bytes, int, EpochClock]] = []
         self._bytes = 0
-        self._bytes_max = EVENTS_KEPT_MAX_BYTES
         self._decoded: OrderedDict[int, list[list[Any]]] = OrderedDict()
         self._decoded_rows = 0
         self.first = self.next = next_event
@@ -89,13 +88,13 @@ class EventHistory:
         self._batches.append((self.next, events, time_ms, self.clock))
         self._bytes += len(events) + BATCH_COST_BYTES
         self.next = next_event
-        if self._bytes > self._bytes_max:
+        if self._bytes > EVENTS_KEPT_MAX_BYTES:
             self._trim()
 
     def _trim(self) -> None:
         """Drop many batches at once: removing one from the front of a list costs as much."""
         count = 0
-        while count < len(self._batches) and self._bytes > self._bytes_max * 7 // 8:
+        while count < len(self._batches) and self._bytes > EVENTS_KEPT_MAX_BYTES * 7 // 8:
             self._bytes -= len(self._batches[count][1]) + BATCH_COST_BYTES
             count += 1
         del self._batches[:count]

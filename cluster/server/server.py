@@ -14,6 +14,7 @@ from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Env, Handle, Hello, ReplicatedLog, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
+from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.batcher import LONG_S, Batcher, batch_of, header_of
@@ -66,7 +67,7 @@ class Server(ServerContext):
         self.connections.on_frame = self.requests.on_frame
         self.connections.on_gone = self._connection_gone
         if COMPILED.describes(self):
-            ordinary = OrdinaryBatches(self, LEVEL, LONG_S)
+            ordinary = OrdinaryBatches(self, LEVEL, LONG_S, event_limits)
             self.connections.receive = ordinary.received
             self.batcher._seal, self.apply = ordinary.seal, ordinary.apply  # type: ignore[method-assign]
 

@@ -1,11 +1,15 @@
-# cython: autotestdict=False
+# cython: auto_pickle=False, autotestdict=False
 """Encodes and decodes small messages of the usual types, as msgpack does but more quickly. ``protocol/codec.py`` uses it."""
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from cpython.pythread cimport PyThread_get_thread_ident
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
-from cluster._cursor cimport Cursor, read_array, read_uint, write_big, write_uint
+from cluster._cursor cimport Cursor, load_u32, read_array, read_uint, write_big, write_uint
+
+include "constants.pxi"
 
 cdef extern from "Python.h":
     long long PyLong_AsLongLongAndOverflow(object value, int *overflow) except? -1
@@ -71,11 +75,13 @@ def decode(data):
 
     None for everything else, which it leaves to msgpack.
     """
+    return whole(<const uint8_t *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)) if type(data) is bytes else None
+
+
+cdef object whole(const uint8_t *at, Py_ssize_t size):
     cdef Cursor c
-    if type(data) is not bytes:
-        return None
-    c.at = <const uint8_t *>PyBytes_AS_STRING(data)
-    c.end = c.at + PyBytes_GET_SIZE(data)
+    c.at = at
+    c.end = at + size
     value = take(&c, 0)
     return value if c.at == c.end else None
 
@@ -98,3 +104,6 @@ cdef object take(Cursor *c, int depth):
             return None
         elements.append(element)
     return elements
+
+
+include "_ordinary_call.pxi"

@@ -1,10 +1,5 @@
 # The ordinary way of a request into a batch, and of a committed batch to its replies. Included by _wire.pyx.
 
-# As in cluster/server/events.py.
-cdef enum:
-    CLOCK_SET_MS = 1000
-    BATCH_COST_BYTES = 256
-
 
 @cython.final
 cdef class OrdinaryBatches:
@@ -16,12 +11,13 @@ cdef class OrdinaryBatches:
         server: its ``apply`` takes everything else.
         level: the newest format level that this node knows.
         long_s: as ``LONG_S`` of ``cluster/server/batcher.py``.
+        limits: the module ``cluster/server/events.py``, for its constants.
     """
 
     cdef object _server
     cdef object _otherwise
     cdef object _env
-    cdef object _clock
+    cdef object _limits
     cdef object _log
     cdef object _events
     cdef object _cluster_clock
@@ -34,11 +30,11 @@ cdef class OrdinaryBatches:
     cdef int _level
     cdef double _long_s
 
-    def __init__(self, server, int level, double long_s):
+    def __init__(self, server, int level, double long_s, limits):
         self._server = server
         self._otherwise = server.apply
         self._env = server.env
-        self._clock = server.env.clock
+        self._limits = limits
         self._log = server.log
         self._events = server.events
         self._cluster_clock = server.cluster_clock
@@ -86,7 +82,7 @@ cdef class OrdinaryBatches:
         batcher._scheduled = False
         if batcher._flying is not None or not self._queue._epoch:
             return
-        cdef double since_s = <double>self._clock() - <double>cluster_clock._base_at
+        cdef double since_s = <double>self._env.clock() - <double>cluster_clock._base_at
         cdef Batch batch = self._queue.seal(<int64_t>cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
         if batch is None:
             batcher._go_on()
@@ -112,9 +108,9 @@ cdef class OrdinaryBatches:
                 or not self._server._knows_cluster):
             self._otherwise(index, term, command)
             return
-        cdef double started = self._clock()
+        cdef double started = self._env.clock()
         cdef tuple applied = table.apply(command)
-        now = self._clock()
+        now = self._env.clock()
         cdef double took_s = <double>now - started
         time_ms = table.time_ms
         self._cluster_clock._last_ms, self._cluster_clock._last_at = time_ms, now
@@ -139,13 +135,13 @@ cdef class OrdinaryBatches:
         clock = history.clock
         known = clock.offset_ms
         cdef int64_t wall_ms = <int64_t>(<double>self._env.wall() * 1000)
-        if known is None or not -CLOCK_SET_MS <= wall_ms - <int64_t>time_ms - <int64_t>known <= CLOCK_SET_MS:
+        if known is None or abs(wall_ms - <int64_t>time_ms - <int64_t>known) > <int64_t>self._limits.CLOCK_SET_MS:
             if not self._log.replays(index):
                 clock.compare(time_ms, wall_ms, leading=self._batcher.serving)
-        cdef Py_ssize_t size = <Py_ssize_t>history._bytes + PyBytes_GET_SIZE(events) + BATCH_COST_BYTES
+        cdef Py_ssize_t size = <Py_ssize_t>history._bytes + PyBytes_GET_SIZE(events) + <Py_ssize_t>self._limits.BATCH_COST_BYTES
         (<list>history._batches).append((history.next, events, time_ms, clock))
         history._bytes, history.next = size, next_event
-        if size > <Py_ssize_t>history._bytes_max:
+        if size > <Py_ssize_t>self._limits.EVENTS_KEPT_MAX_BYTES:
             history._trim()
         return 0
 

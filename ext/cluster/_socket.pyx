@@ -4,7 +4,7 @@
 Each method runs to its end without giving up the interpreter, but for the wait in ``ask``. So no other thread and no signal handler ever
 finds the socket half used. Only Linux has what this needs (epoll).
 
-And two system calls: ``open_process``, which some builds of Python lack, and ``boot_clock``, which every request reads several times.
+And two system calls: ``open_process``, which some builds of Python lack, and ``read_boot_clock``, which every request needs several times.
 """
 
 cimport cython
@@ -190,8 +190,8 @@ cdef class SharedSocket:
 
 
 @cython.binding(False)
-def boot_clock():
-    """Return seconds on a monotonic clock that counts suspension: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
+def read_boot_clock():
+    """See ``env.boot_clock``."""
     cdef double now = boot_seconds()
     if now == -1.0:
         PyErr_SetFromErrno(OSError)

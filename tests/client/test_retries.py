@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.errors import Indeterminate, ProtocolError, Unavailable
 from tenure.cluster.protocol.codes import Op, Status
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
@@ -235,13 +236,13 @@ def test_a_request_that_meets_the_end_of_its_connection_is_repeated(monkeypatch:
         link = world.coordinator._client.dispatcher.link
         connection = link.connection
         assert connection is not None
-        ask = connection.ask
+        operation = AcquireRequest.operation
 
-        def late(*args: Any, **options: Any) -> list[Any] | None:
+        def late(request: AcquireRequest, now: float) -> Any:
             link.leave(connection, "another thread closes it")
-            return ask(*args, **options)
+            return operation(request, now)
 
-        monkeypatch.setattr(connection, "ask", late)
+        monkeypatch.setattr(AcquireRequest, "operation", late)
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         assert link.connection is not connection

@@ -48,7 +48,7 @@ def stream(on_frame: Any) -> PeerStream:
     env = RealEnv(loop)
     loop.close()
     # Nothing here waits, so that the loop's turn never comes.
-    env.call_soon = lambda fn, *args: None  # type: ignore[assignment, method-assign]
+    env.call_soon = lambda fn, *args: None  # type: ignore[assignment]
     sink = FrameSink()
     sink.on_frame = on_frame
     made = PeerStream(env, HELLO, sink, lambda ended, reason: None)

@@ -12,11 +12,13 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.lease_requests import ReleaseRequest
 from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
+from tenure.cluster.net.connection import SharedConnection
 from tenure.cluster.platform.env import boot_clock
+from tenure.cluster.protocol.limits import ACQUIRE_ALL_MAX_NAMES
+from tests.lab.forms import in_python
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -29,9 +31,9 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
         yield nodes
 
 
-@pytest.fixture
-def coordinator(group: NodeGroup) -> Iterator[tenure.Coordinator]:
-    with tenure.connect(group.endpoints, role="admin") as opened:
+@pytest.fixture(params=[contextlib.nullcontext, in_python], ids=["compiled", "python"])
+def coordinator(group: NodeGroup, request: pytest.FixtureRequest) -> Iterator[tenure.Coordinator]:
+    with request.param(), tenure.connect(group.endpoints, role="admin") as opened:
         yield opened
 
 
@@ -50,12 +52,33 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[type, bool]]:
     return found
 
 
-def test_an_ordinary_run_needs_no_io_thread(coordinator: tenure.Coordinator, asked: list[tuple[type, bool]]) -> None:
+@pytest.fixture
+def received(monkeypatch: pytest.MonkeyPatch) -> list[None]:
+    """One entry for each read of an I/O thread."""
+    reads: list[None] = []
+    readable = SharedConnection._readable
+
+    def noted(self: SharedConnection) -> None:
+        reads.append(None)
+        readable(self)
+
+    monkeypatch.setattr(SharedConnection, "_readable", noted)
+    return reads
+
+
+def test_an_ordinary_run_needs_no_io_thread(received: list[None], coordinator: tenure.Coordinator) -> None:
     elector = tenure.LeaderElector(coordinator)
-    for _ in range(50):
-        assert elector.run_if_leader("job", lambda: 1) == 1
-    assert asked.count((AcquireRequest, True)) > 25
-    assert asked.count((ReleaseRequest, True)) > 25
+    for _ in range(100):
+        assert isinstance(elector.run_if_leader("job", tenure.extend_lease, 60), tenure.Extended)
+    assert 0 < len(received) < 75, "of 300 replies"
+
+
+def test_a_set_is_released_in_a_few_commits(coordinator: tenure.Coordinator) -> None:
+    leases = coordinator.acquire_all([f"set-{number}" for number in range(ACQUIRE_ALL_MAX_NAMES)])
+    assert leases is not None
+    before = coordinator.status().commit_index
+    assert leases.release()
+    assert coordinator.status().commit_index - before < len(leases) / 2
 
 
 def test_threads_share_the_connection(coordinator: tenure.Coordinator) -> None:
@@ -167,7 +190,7 @@ def test_the_caller_learns_of_a_revocation_and_of_the_end(coordinator: tenure.Co
 
 
 def test_a_lease_that_is_kept_ends_on_time(coordinator: tenure.Coordinator) -> None:
-    lease = coordinator.acquire("job", lease_time=2.0)
+    lease = coordinator.acquire("job", lease_time=2.0, wait_time=1)
     assert lease is not None
     heard: list[float] = []
     lease.lost.on_set(lambda: heard.append(boot_clock()))
