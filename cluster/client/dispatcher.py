@@ -1,6 +1,7 @@
 """Sends requests and repeats them until they are answered or their time is over.
 
-Any thread may hand work over with ``post``; it wakes the I/O thread once per burst. Everything else runs on the I/O thread.
+Any thread may hand work over with ``post``; it wakes the I/O thread once per burst. A caller's thread may also ``ask`` by itself.
+Everything else runs on the I/O thread.
 
 A request has at most one frame in flight. If a frame gets no reply, nobody knows whether it was applied, so the dispatcher sends the same
 request again: its ids make it idempotent. The cluster never applies a frame from a lost connection after one from a newer connection.

@@ -314,3 +314,11 @@ def test_one_elector_serves_many_threads() -> None:
     assert len(seen) == 8
     assert all(seen.values())
     assert not coordinator.held
+
+
+def test_an_acquire_that_a_test_replaces_after_the_first_run_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+    coordinator: Any = FakeCoordinator()
+    elector = LeaderElector(coordinator)
+    assert elector.run_if_leader("job", lambda: 1) == 1
+    monkeypatch.setattr(coordinator, "acquire", lambda name, **options: None)
+    assert elector.run_if_leader("job", lambda: 1) is None
