@@ -19,8 +19,10 @@ from tenure.cluster.raft.runtime import Runtime
 
 logger = logging.getLogger(__name__)
 
-QUICK_SPREAD: Final = 0.05
-"""Followers that lose their leader's connection at the same moment stand at random times within this part of the timeouts' range."""
+QUICK_SPREAD: Final = 0.3
+"""Followers that lose their leader's connection stand one after the other, within this part of the timeouts' range."""
+FIRST_TURN: Final = 0.02
+"""The first waits for this part, since the others may have heard the leader a moment later."""
 
 
 class Elections:
@@ -145,7 +147,10 @@ class Elections:
         """A follower that loses its leader's connection stands as soon as others may vote. If only the connection is gone they refuse."""
         if self._engine.leader is peer.node and not self._runtime.stopped:
             config = self._runtime.config
-            spread = (config.election_max_s - config.election_min_s) * QUICK_SPREAD * self._runtime.env.random.random()
+            voters = self._members.voters
+            # The greatest id goes first, as in ``_give_way``.
+            before = sum(other.connected and other.id > self._runtime.node_id for other in voters)
+            spread = (config.election_max_s - config.election_min_s) * (FIRST_TURN + QUICK_SPREAD * before / max(1, len(voters)))
             silence_s = 0.0 if self._leader_ended() else config.election_min_s
             soonest = max(self.heard_at + silence_s, self._clock()) + spread
             self._engine.election_deadline = min(self._engine.election_deadline, soonest)
@@ -174,12 +179,14 @@ class Elections:
         self._grants = set()
         self.postpone()
         self._engine.leader = None
-        last_term, last_index = self._log.last
-        question = m.encode(m.PRE_VOTE, self._engine.term, self._round, last_index, last_term)
         for peer in self._members.voters:
             if peer.connected:
-                self._runtime.send(peer.id, question)
+                self._send_question(peer)
         self._runtime.update_role()
+
+    def _send_question(self, peer: Peer) -> None:
+        last_term, last_index = self._log.last
+        self._runtime.send(peer.id, m.encode(m.PRE_VOTE, self._engine.term, self._round, last_index, last_term))
 
     def _stand(self, forced: bool = False) -> None:
         if not forced and self._keeps_still():
@@ -244,6 +251,9 @@ class Elections:
             self._runtime.send(peer.id, m.encode(m.PRE_GRANT, own_term, round_))
             if (last_term, last_index, peer.id) > (*self._log.last, self._runtime.node_id):
                 self._give_way()
+        elif self._asked_round == self._round and (last_term, last_index) < self._log.last and peer.id not in self._grants:
+            # The peer cannot win. It may have ignored this node's question because it still had a leader, and now it has none.
+            self._send_question(peer)
 
     def on_request_vote(self, peer: Peer, message: list[Any]) -> None:
         _, term, last_index, last_term, forced = message

@@ -270,3 +270,38 @@ def test_who_gave_its_vote_does_not_stand_on_the_answers_to_an_earlier_question(
         w.flow("C", "B")
     assert [w[name].raft.is_leader for name in "BC"] == [True, False]
     assert [w[name].raft.term for name in "BC"] == [2, 2]
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_a_killed_leader_is_replaced_right_after_the_shortest_timeout(nodes: int) -> None:
+    w = World("ABCDE"[:nodes])
+    w.form()
+    *others, first = w.names[1:]
+    w.beat("A", w.names[1:])
+    w.kill("A")
+    for step_s in 0, 0.31:
+        w.now += step_s
+        for name in w.names[1:]:
+            w.tick(name, 0)
+    assert not any(w.pending(name, first) for name in others), "one at a time"
+    for name in 2 * others:
+        w.flow(first, name)
+        w.flow(name, first)
+    assert w[first].raft.is_leader
+
+
+def test_the_only_node_that_can_win_asks_again_if_it_asked_too_early() -> None:
+    w = World()
+    w.form()
+    w.tick("A")
+    w.propose("A", "only for C")
+    w.flow("A", "C")
+    w.now += 0.03
+    w.deliver("A", "B")
+    w.kill("A")
+    assert w["B"].last < w["C"].last
+    for _ in range(80):
+        for name, other in "BC", "CB":
+            w.tick(name, 0.0025)
+            w.flow(name, other)
+    assert w["C"].raft.is_leader

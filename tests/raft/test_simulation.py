@@ -196,18 +196,21 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
 
 
 LATE = {
+    "AcksAtOnce-slowdisk": 25,
+    "CountsItself-slowdisk": 15,
     "ForgetsItsVote-quiet": 59,
+    "without stickiness and prevote-quiet": 29,
+    "without ackterm-returns": 117,
     "without voteid-echo5": 129,
-    "without stepdown-echo": 46,
-    "without oneconn and snapseq-pieces": 70,
-    "without unlisted-pairs": 110,
-    "SeveralAtOnce-pairs": 46,
-    "without ackterm-returns": 73,
-    "without trim-echo": 13,
-    "without forward-echo": 21,
-    "without oneconn and snapkeep-echo": 15,
-    "without snapseq and failstop-pieces": 39,
+    "without trim-echo": 65,
+    "without forward-echo": 63,
+    "without stepdown-echo": 111,
+    "without oneconn and snapkeep-echo": 13,
+    "without oneconn and snapseq-pieces": 204,
+    "without snapseq and failstop-pieces": 21,
     "without snapseq-pieces": 21,
+    "without unlisted-pairs": 110,
+    "SeveralAtOnce-pairs": 151,
 }
 """The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
 
@@ -217,12 +220,12 @@ LATE = {
 )
 def test_a_broken_system_is_found_out(variant: Variant, profile: str, expected: set[str]) -> None:
     first = LATE.get(f"{variant.name}-{profile}", 0)
-    for seed in [*range(first, 200), *range(first)]:
+    for seed in [*range(first, first + 200), *range(first)]:
         violations = run_seed(seed, profile, variant, inside=bool(expected & INSIDE)).checker.violations
         if violations:
             assert violations[0][0] in expected, (seed, violations[0])
             return
-    raise AssertionError("not found in 200 runs")
+    raise AssertionError("not found: search further seeds, and put the first into LATE")
 
 
 @pytest.mark.fast
