@@ -127,12 +127,13 @@ class NodeConnection:
             return None
         payload = self._stream.ask(waiting, rid, request, data, ASK_WITHIN_MS if wait and not self._pings else 0)
         if payload is None:
-            waiting[rid] = request
-            self.send_soon(data)
+            self.send_soon(request, data)
         return payload or b""
 
-    def send_soon(self, data: bytes) -> None:
+    def send_soon(self, request: Request, data: bytes) -> None:
         """Leave a frame to the I/O thread, which writes those of all callers together. It is woken as in ``Dispatcher.post``."""
+        # No signal comes between these two lines, so nobody waits for a frame that is never sent.
+        request.asked_among[request.rid] = request
         self._out.append(data)
         flushes = self._flushes
         if self._woken_after != flushes:

@@ -210,8 +210,16 @@ class Dispatcher(LinkOwner):
             self._answered(connection, request, payload)
         else:
             self._asked[request] = None
-            self.ensure_beat()
+            self._ensure_watched(request)
         return True
+
+    def _ensure_watched(self, request: Request) -> None:
+        """A caller's thread leaves its request to the I/O thread, which may have ended meanwhile."""
+        if not self.stopped:
+            self.ensure_beat()
+        elif request.state is RequestState.ASKED:
+            request.unknown = True
+            request.on_stopped()
 
     def _answered(self, connection: NodeConnection, request: Request, payload: bytes) -> None:
         """A caller's own thread has read its reply."""

@@ -39,7 +39,7 @@ class HeldLeases(LinkListener):
         self.leases: dict[int, LeaseState] = {}
         # Those without a timer yet.
         self._new: dict[int, LeaseState] = {}
-        # The latest revocations of leases that are not here. Their grant may still be in the hands of its caller's thread.
+        # The latest revocations. A grant may still be in the hands of its caller's thread.
         self._revoked: deque[int] = deque(maxlen=REVOKED_KEPT)
         dispatcher.held = self.leases
 
@@ -170,10 +170,10 @@ class HeldLeases(LinkListener):
 
     def pushed(self, push: list[Any]) -> None:
         if push[0] == Push.REVOKED and len(push) >= 4 and type(push[3]) is int:
+            # First, since a caller's thread may ``add`` the lease right after the look.
+            self._revoked.append(push[3])
             lease = self.leases.get(push[3])
-            if lease is None:
-                self._revoked.append(push[3])
-            elif lease.name == push[1]:
+            if lease is not None and lease.name == push[1]:
                 self.lose(lease, LossReason.REVOKED)
 
     def time_jumped(self) -> None:

@@ -19,7 +19,7 @@ from tenure.cluster.client.results import Awaited, ThreadWaiter
 from tenure.cluster.platform.compiled import Reference
 
 COMPILED: Final = Reference({
-    Dispatcher: ("start", "ask", "_answered", "replied", "chunk_done", "ensure_beat", "wake_soon"),
+    Dispatcher: ("start", "ask", "_answered", "_ensure_watched", "replied", "chunk_done", "ensure_beat", "wake_soon"),
     NodeConnection: ("ask", "received", "_take"),
     LeaderLink: ("awake", "replied"),
     AcquireRequest: ("ask", "_set_limit", "settles", "on_reply", "_granted", "_hand_over", "_deliver"),

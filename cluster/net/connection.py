@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 from collections.abc import Callable
@@ -150,7 +151,9 @@ class SharedConnection(Receiver):
     def ask(self, waiting: dict[int, Any], number: int, request: object, frame: bytes, timeout_ms: int) -> bytes | None:
         payload = self._socket.ask(waiting, number, request, frame, timeout_ms)
         if self._socket.behind:
-            self._env.call_from_thread(self._catch_up)
+            # The loop may be closed by now.
+            with contextlib.suppress(RuntimeError):
+                self._env.call_from_thread(self._catch_up)
         return payload
 
     def _catch_up(self) -> None:

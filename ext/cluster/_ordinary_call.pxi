@@ -89,12 +89,11 @@ cdef class OrdinaryCalls:
         request.state, request.rid, request.sent_at, request.asked_among = known.ASKED, number, now, waiting
         payload = connection._stream.ask(waiting, number, request, data, known.ASK_WITHIN_MS if reads and not connection._pings else 0)
         if payload is None:
-            waiting[number] = request
-            connection.send_soon(data)
+            connection.send_soon(request, data)
         if not payload:
             dispatcher._asked[request] = None
-            if not self._awake():
-                dispatcher.ensure_beat()
+            if dispatcher.stopped or not self._awake():
+                dispatcher._ensure_watched(request)
             return True
         message = whole(<const uint8_t *>PyBytes_AS_STRING(<bytes?>payload), len(payload))
         if is_ok(message) and self._is_ordinary(request, <list>message[1]):

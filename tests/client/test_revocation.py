@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from tenure.cluster.errors import Indeterminate
-from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.codes import Op, Push
 from tests.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.client.support import World, story
 from tests.client.test_renewal import held
@@ -156,5 +157,25 @@ def test_an_unanswered_check_keeps_the_old_deadline() -> None:
         assert other.lost.is_set() or other.remaining() > 0
         await lease.release()
         await other.release()
+
+    story(tell)
+
+
+def test_a_revocation_reaches_a_lease_that_another_thread_adds_meanwhile() -> None:
+    async def tell(world: World) -> None:
+        lease = await world.aio.acquire("job")
+        assert lease is not None
+        held, state = world.coordinator._client.held, lease._state
+        held.remove(state)
+        leases = held.leases
+
+        def not_yet(token: int) -> None:
+            held.leases = leases
+            held.add(state, None)
+
+        held.leases = Mock(get=not_yet)
+        held.pushed([Push.REVOKED, b"job", 0, lease.token])
+        assert lease.lost.reason == "revoked"
+        await lease.release()
 
     story(tell)

@@ -13,7 +13,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.lease_requests import ReleaseRequest
+from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
 from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tenure.cluster.net.connection import SharedConnection
 from tenure.cluster.platform.env import boot_clock
@@ -198,3 +198,21 @@ def test_a_lease_that_is_kept_ends_on_time(coordinator: tenure.Coordinator) -> N
     eventually(lambda: heard, 5.0, "the loss is reported")
     assert abs(heard[0] - until) < 0.5
     assert lease.warnings == 1
+
+
+@pytest.mark.parametrize("local", [False, True], ids=["connected", "local"])
+def test_an_extension_that_meets_the_close_of_its_client_has_an_outcome(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch, local: bool
+) -> None:
+    client = tenure.local() if local else tenure.connect(group.endpoints)
+    lease = client.acquire("closed")
+    assert lease is not None
+    operation = ExtendRequest.operation
+
+    def late(self: ExtendRequest, now: float) -> Any:
+        if threading.current_thread() is threading.main_thread():
+            client.close(limit=0)
+        return operation(self, now)
+
+    monkeypatch.setattr(ExtendRequest, "operation", late)
+    eventually(lambda: isinstance(lease.extend(), tenure.NotHeld))

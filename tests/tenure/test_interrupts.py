@@ -182,4 +182,5 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
             eventually(functools.partial(is_free, coordinator), what=f"the name is free, point {at}, {where}")
             assert len(calls) <= 1
             assert not coordinator._client.held.leases
+            eventually(lambda: not coordinator._client.dispatcher.live, what=f"no request is left, point {at}, {where}")
     assert at > 50
