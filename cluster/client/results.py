@@ -142,6 +142,9 @@ class _Bridge:
         except RuntimeError:
             self.closed()
             return False
+        # Twice: Ctrl-C or SIGTERM may end one call before its first line. If the loop is closed by now, it may have taken the result.
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(self._arrive)
         return True
 
     def closed(self) -> None:
@@ -157,8 +160,14 @@ class _Bridge:
         self._woken = False
         items = self._items
         while items:
-            waiter, value, error = items.popleft()
-            waiter.settle(value, error)
+            waiter, value, error = items[0]
+            try:
+                del items[0]
+                waiter.settle(value, error)
+            except BaseException:
+                # A signal's handler has raised.
+                waiter.settle(value, error)
+                raise
 
 
 _bridges: WeakKeyDictionary[asyncio.AbstractEventLoop, _Bridge] = WeakKeyDictionary()

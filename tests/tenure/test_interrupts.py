@@ -6,12 +6,14 @@ elector must pass the harder test. The client has locks, and must pass the real 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import gc
 import opcode
 import sys
 from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -21,6 +23,8 @@ import pytest
 import tenure
 import tenure.cluster.client
 from tenure import LeaderElector
+from tenure.cluster.client.results import TaskWaiter
+from tenure.cluster.platform.env import new_loop
 from tenure.cluster.protocol.codes import Outcome
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
@@ -184,3 +188,24 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
             assert not coordinator._client.held.leases
             eventually(lambda: not coordinator._client.dispatcher.live, what=f"no request is left, point {at}, {where}")
     assert at > 50
+
+
+@pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, new_loop])
+def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    """``asyncio.run`` starts its loop again, and waits for the tasks that it cancels."""
+
+    async def make_waiters() -> list[TaskWaiter]:
+        return [TaskWaiter(), TaskWaiter()]
+
+    for at in range(1, 100):
+        with contextlib.closing(make_loop()) as loop, ThreadPoolExecutor(1) as io_thread:
+            waiters = loop.run_until_complete(make_waiters())
+            for waiter in waiters:
+                io_thread.submit(waiter.finish, 1).result()
+            arrived = functools.partial(loop.run_until_complete, loop.create_task(asyncio.sleep(0)))
+            where = interrupted_at(at, arrived, (CLIENT,), anywhere=False)
+            arrived()
+            assert all(waiter.future.done() for waiter in waiters), where
+        if not where:
+            break
+    assert at > 5
