@@ -57,7 +57,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "wiped node's earlier acknowledgements counted": (5, _DISAGREE),
     "vote right after the start": (11, _MEMORY),
     "without stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
-    "without trim": (17, f"{_ANOTHER}|Violation: .* was removed from its raft group"),
+    "without trim": (17, r"Violation: .* was removed from its raft group"),
     "without forward": (19, _DISAGREE),
     "without trim and forward": (0, _DISAGREE),
     "without snapcommit": (0, r"Violation: .* applies index \d+, which nobody had applied"),
