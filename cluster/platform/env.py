@@ -20,13 +20,15 @@ import time
 from collections.abc import Callable, Coroutine
 from types import BuiltinFunctionType
 from typing import Any
+from weakref import WeakSet
 
+from tenure.cluster._file import SyncedWrites
 from tenure.cluster._socket import read_boot_clock
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform import logs
 from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.files import RealDisk, release_connection_after_fork
-from tenure.cluster.platform.ports import Disk, Handle, Listener
+from tenure.cluster.platform.ports import Disk, Handle, Listener, SyncThread
 from tenure.cluster.platform.sockets import SocketListener, open_sockets, set_options
 
 # A timer may be this late after the machine was suspended.
@@ -146,6 +148,22 @@ class _LongTimer:
             self._timer.cancel()
 
 
+class _SyncThread(SyncedWrites):
+    """See ``ports.SyncThread``. Raises OSError or RuntimeError if the system refuses descriptors or a thread."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._thread = threading.Thread(target=self.run, name="tenure-sync", daemon=True)
+        self._thread.start()
+        loop.add_reader(self.finished, self.report)
+
+    def stop(self, within_s: float) -> bool:
+        self.end()
+        self._loop.remove_reader(self.finished)
+        self._thread.join(within_s)
+        return not self._thread.is_alive()
+
+
 class RealEnv:
     """See ``ports.Env``: this machine, on one asyncio loop."""
 
@@ -153,6 +171,7 @@ class RealEnv:
         self._loop = loop
         self._random = random.Random(os.urandom(16))
         self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
+        self._sync_threads: WeakSet[_SyncThread] = WeakSet()
         self._tasks: set[asyncio.Task[Any]] = set()
         self.call_soon: Callable[..., Handle] = loop.call_soon
         self.call_from_thread: Callable[..., Any] = loop.call_soon_threadsafe
@@ -244,6 +263,14 @@ class RealEnv:
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         self._on_thread("tenure-work", work, done)
 
+    def start_sync_thread(self) -> SyncThread | None:
+        try:
+            thread = _SyncThread(self._loop)
+        except (OSError, RuntimeError):
+            return None
+        self._sync_threads.add(thread)
+        return thread
+
     def _on_thread(self, name: str, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         """Run on the thread of this name, which starts with its first job and ends with ``close``."""
         jobs = self._jobs.get(name)
@@ -282,3 +309,5 @@ class RealEnv:
         for jobs in self._jobs.values():
             jobs.put(None)
         self._jobs.clear()
+        for thread in self._sync_threads:
+            thread.end()

@@ -13,6 +13,7 @@ from asyncio import BaseTransport
 from typing import Final, Protocol
 from weakref import WeakSet
 
+from tenure.cluster._file import WritableFile
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.ports import File
 
@@ -100,16 +101,8 @@ class LockedFile:
 # Files of a node.
 
 
-class RealFile:
+class RealFile(WritableFile):
     """See ``ports.File``."""
-
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
-
-    def pwrite(self, data: bytes, offset: int) -> None:
-        while (written := os.pwrite(self._fd, data, offset)) < len(data):
-            data = data[written:]
-            offset += written
 
     def pread(self, size: int, offset: int) -> bytes:
         return os.pread(self._fd, size, offset)
@@ -131,13 +124,6 @@ class RealFile:
                     raise
         if self.size() < size:
             os.ftruncate(self._fd, size)
-
-    def datasync(self) -> None:
-        if hasattr(os, "fdatasync"):
-            os.fdatasync(self._fd)
-        else:
-            # On macOS fsync leaves the data in the drive's cache; F_FULLFSYNC does not.
-            fcntl.fcntl(self._fd, getattr(fcntl, "F_FULLFSYNC", 51))
 
     def close(self) -> None:
         os.close(self._fd)

@@ -58,6 +58,16 @@ class Disk(Protocol):
     def close(self) -> None: ...
 
 
+class SyncThread(Protocol):
+    """A thread that only makes bytes durable. It never needs the interpreter, which a busy application keeps for milliseconds."""
+
+    def write(self, file: File, data: bytes, offset: int, done: Callable[[BaseException | None], None]) -> None:
+        """Write and sync. Then call ``done`` on the loop with the OSError or None. Wait for that before the next write."""
+
+    def stop(self, within_s: float) -> bool:
+        """End the thread, and call no ``done`` any more. Returns False if it still writes after this time."""
+
+
 class Env(Protocol):
     """The environment of a node or client. Times are in seconds. Call the methods on the thread of the event loop."""
 
@@ -104,6 +114,9 @@ class Env(Protocol):
 
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         """Do the same on another thread, for long computations that release the interpreter."""
+
+    def start_sync_thread(self) -> SyncThread | None:
+        """Return None if there can be none now. Use the disk thread then."""
 
 
 @dataclass(frozen=True, slots=True)

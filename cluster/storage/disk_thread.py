@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.ports import Env, File, SyncThread
 
 STOP_WAIT_S: Final = 5.0
 
@@ -20,6 +20,7 @@ class DiskThread:
         self._env = env
         self._running = threading.Lock()
         self._stopped = False
+        self._sync_thread: SyncThread | None = None
 
     def submit(self, work: Callable[[], object], done: Done) -> None:
         """Run ``work`` on the disk thread. Then call ``done`` on the loop with its error or None."""
@@ -35,10 +36,29 @@ class DiskThread:
 
         self._env.on_disk_thread(run, report)
 
+    def write(self, file: File, data: bytes, offset: int, done: Done) -> None:
+        """See ``ports.SyncThread``. It may overtake the calls of ``submit``, so a commit does not queue behind a snapshot."""
+        if self._stopped:
+            return
+        thread = self._sync_thread = self._sync_thread or self._env.start_sync_thread()
+        if thread is not None:
+            thread.write(file, data, offset, done)
+            return
+
+        def work() -> None:
+            file.pwrite(data, offset)
+            file.datasync()
+
+        self.submit(work, done)
+
     def stop(self) -> bool:
         """Start no more calls, and wait ``STOP_WAIT_S`` for the current one. Returns False if the disk hangs: leave the files alone."""
         waited = self._running.acquire(timeout=STOP_WAIT_S)
         self._stopped = True
         if waited:
             self._running.release()
+        thread = self._sync_thread
+        if thread is not None and not thread.stop(STOP_WAIT_S if waited else 0.0):
+            return False
+        self._sync_thread = None
         return waited

@@ -2,7 +2,7 @@
 
 A record is *settled* when it is durable in the sense of the node's durability:
 
-- "fsync" (``synced``): the loop only buffers records. ``sync`` passes them to the disk thread, which writes them and calls fdatasync, once
+- "fsync" (``synced``): the loop only buffers records. ``sync`` passes them to another thread, which writes them and calls fdatasync, once
   for all callers that came meanwhile.
 - "process": ``flush`` writes the records on the loop's thread. They are settled when the kernel has them.
 
@@ -61,15 +61,8 @@ class _Open:
             self.file = None
 
 
-class _Write:
-    """Successive records of one segment, for one pwrite."""
-
-    __slots__ = ("offset", "parts", "segment")
-
-    def __init__(self, segment: _Open, offset: int) -> None:
-        self.segment = segment
-        self.offset = offset
-        self.parts: list[bytes] = []
+_Write = tuple[_Open, int, list[bytes]]
+"""Successive records of one segment and their offset in it, for one pwrite."""
 
 
 def segment_name(number: int) -> str:
@@ -101,7 +94,7 @@ class SegmentLog:
         self._keep_from = 0
         self._writes: list[_Write] = []
         self._group: list[_Write] | None = None
-        self._group_end = 0
+        self._group_end = self._group_keeps_from = 0
         self._group_began_s = 0.0
         self._group_callbacks: list[Callable[[], None]] = []
         self._callbacks: list[Callable[[], None]] = []
@@ -168,9 +161,9 @@ class SegmentLog:
             self._prepare()
         position, settled = self.end, self.settled
         if self.failed is None:
-            if not self._writes or self._writes[-1].segment is not segment:
-                self._writes.append(_Write(segment, segment.used))
-            self._writes[-1].parts.append(r.encode_record(segment.header, position, kind, index, term, settled, data))
+            if not self._writes or self._writes[-1][0] is not segment:
+                self._writes.append((segment, segment.used, []))
+            self._writes[-1][2].append(r.encode_record(segment.header, position, kind, index, term, settled, data))
         segment.used += size
         self.end = position + size
         self._proven = settled
@@ -187,7 +180,7 @@ class SegmentLog:
             return
         if self.failed is not None:
             raise self.failed
-        if not self._writes or self._group is not None or any(write.segment.file is None for write in self._writes):
+        if not self._writes or self._group is not None or any(segment.file is None for segment, _, _ in self._writes):
             return
         try:
             self._write(self._writes)
@@ -250,18 +243,17 @@ class SegmentLog:
     # Writing. The disk thread runs ``_make``, ``_create`` and ``_remove``, and ``_write`` if it syncs or there is no file yet.
 
     def _write(self, writes: Sequence[_Write]) -> None:
-        for write in writes:
-            segment = write.segment
+        for segment, offset, records in writes:
             if not segment.begun:
                 self._make(segment)
             assert segment.file is not None
-            segment.file.pwrite(b"".join(write.parts), write.offset)
+            segment.file.pwrite(b"".join(records), offset)
 
     def _write_and_settle(self, writes: Sequence[_Write]) -> None:
         self._write(writes)
         if not self._synced:
             return
-        for segment in {write.segment.header.number: write.segment for write in writes}.values():
+        for segment in dict.fromkeys(segment for segment, _, _ in writes):
             assert segment.file is not None
             segment.file.datasync()
 
@@ -336,32 +328,36 @@ class SegmentLog:
     # Settling.
 
     def _start_group(self) -> None:
-        group, keep_from = self._writes, self._keep_from
-        self._group, self._group_end, self._writes = group, self.end, []
+        group = self._writes
+        self._group, self._group_end, self._group_keeps_from, self._writes = group, self.end, self._keep_from, []
         self._group_began_s = self._env.clock()
         self._group_callbacks, self._callbacks = self._callbacks, []
+        segment, offset, records = group[0]
+        if self._synced and len(group) == 1 and segment.begun:
+            assert segment.file is not None
+            self._work.write(segment.file, b"".join(records), offset, self._group_done)
+        else:
+            self._work.submit(lambda: self._write_and_settle(group), self._group_done)
 
-        def done(error: BaseException | None) -> None:
-            self._sync_s = self.sync_s
-            callbacks, self._group_callbacks, self._group = self._group_callbacks, [], None
-            if error is not None:
-                self._fail(error)
-                return
-            self.settled = self._group_end
-            self.syncs += 1
-            if self._callbacks:
-                with suppress(OSError):  # ``on_error`` reports it.
-                    self.flush()
-                if self.settled == self.end:
-                    callbacks += self._callbacks
-                    self._callbacks = []
-                elif self.failed is None:
-                    self._start_group()
-            self._drop(keep_from)
-            for callback in callbacks:
-                callback()
-
-        self._work.submit(lambda: self._write_and_settle(group), done)
+    def _group_done(self, error: BaseException | None) -> None:
+        self._sync_s = self.sync_s
+        callbacks, self._group_callbacks, self._group = self._group_callbacks, [], None
+        if error is not None:
+            self._fail(error)
+            return
+        self.settled, keep_from = self._group_end, self._group_keeps_from
+        self.syncs += 1
+        if self._callbacks:
+            with suppress(OSError):  # ``on_error`` reports it.
+                self.flush()
+            if self.settled == self.end:
+                callbacks += self._callbacks
+                self._callbacks = []
+            elif self.failed is None:
+                self._start_group()
+        self._drop(keep_from)
+        for callback in callbacks:
+            callback()
 
     def _settle_now(self) -> None:
         self._write_and_settle((self._group or []) + self._writes)

@@ -3,31 +3,6 @@
 cdef enum:
     LEADER = 2
     RESERVED = 0xff
-    ENTRY_RECORD = 1
-    RECORD_BYTES = 40
-
-
-cdef inline uint8_t *write_little(uint8_t *at, uint64_t value, int width) noexcept nogil:
-    """A little-endian number. Returns the byte behind it."""
-    cdef int i
-    for i in range(width):
-        at[i] = <uint8_t>(value >> (8 * i))
-    return at + width
-
-
-cdef bytes entry_record(object header, uint64_t position, uint64_t index, uint64_t term, uint64_t settled, bytes command):
-    """As ``journal_format.encode_record``."""
-    cdef Py_ssize_t size = PyBytes_GET_SIZE(command)
-    cdef bytes record = PyBytes_FromStringAndSize(NULL, RECORD_BYTES + size)
-    cdef uint8_t *start = <uint8_t *>PyBytes_AS_STRING(record)
-    cdef uint8_t *at = write_little(start + 8, <uint64_t>size, 4)
-    at = write_little(write_little(write_little(write_little(at, ENTRY_RECORD, 4), index, 8), term, 8), settled, 8)
-    memcpy(at, PyBytes_AS_STRING(command), size)
-    cdef uint64_t seed = (<uint64_t>header.seed + position) & 0xffffffff
-    memcpy(start, PyBytes_AS_STRING(<bytes>header.mark), 4)
-    checked = PyMemoryView_FromMemory(<char *>start + 8, RECORD_BYTES - 8 + size, PyBUF_READ)
-    write_little(start + 4, crc32(checked, seed), 4)
-    return record
 
 
 @cython.final
@@ -57,7 +32,7 @@ cdef class OrdinaryPath:
     cdef object _receiver
     cdef object _compaction
     cdef object _journal
-    cdef object _disk           # the journal's SegmentLog, if it writes on this thread
+    cdef OrdinaryJournal _disk
     cdef object _clock
     cdef object _send
     cdef object _otherwise
@@ -81,8 +56,7 @@ cdef class OrdinaryPath:
         self._compaction = parts["_compaction"]
         self._stamps = self._leader._stamps
         self._journal = self._runtime.journal
-        disk = self._journal._log
-        self._disk = disk if getattr(disk, "_synced", True) is False else None
+        self._disk = OrdinaryJournal(self._journal, self._runtime.clock)
         self._clock = self._runtime.clock
         self._send = self._runtime.net.send_encoded
         self._otherwise = otherwise
@@ -113,24 +87,35 @@ cdef class OrdinaryPath:
                 peer.in_flight.append(index)
                 peer.sent_at = now
                 self._send(peer.id, frame)
-        if self._disk is not None and self._disk.next_index != index:
-            self._leader._keep(command, index, term)
-        elif not self._add(command, index, term):
-            self._leader._sync(index)
+        leader = self._leader
+        try:
+            added = self._disk.add(command, index, term)
+        except OSError:
+            leader._sync(index)  # It meets the same error.
+            return index
+        if not added:
+            leader._keep(command, index, term)
+        elif self._disk.synced:
+            if not leader._syncing:
+                leader._syncing = True
+                self._disk.sync(self._synced)
         elif self._members.majority == 1:
             self._runtime.env.call_soon(self._synced)
         return index
 
     def _synced(self):
-        """As ``Replication._synced``, in a group of one whose journal has written at once."""
-        if self._engine.role == LEADER and not self._runtime.stopped and not self._leader._syncing:
-            try:
-                self._commit()
-            except Exception as error:
-                self._runtime.guard(_raise, error)
-            if self._disk.settled == self._disk.end:
-                return
-        self._leader._synced()
+        """As ``Replication._synced``."""
+        leader = self._leader
+        leader._syncing = False
+        if self._engine.role != LEADER or self._runtime.stopped:
+            return
+        try:
+            self._commit()
+        except Exception as error:
+            self._runtime.guard(_raise, error)
+        cdef uint64_t last = (<tuple>self._entries[len(self._entries) - 1])[1]
+        if self._disk.durable_index() < last and leader.leads:
+            leader._sync(last)
 
     def on_frame(self, str peer_id not None, bytes payload not None):
         """As ``RaftNode._on_frame``."""
@@ -186,10 +171,7 @@ cdef class OrdinaryPath:
         self._elections.heard_at = now
         engine.election_deadline = now + <double>self._elections.timeout_s
         cdef uint64_t index = prev + 1
-        if self._add(command, index, entry_term):
-            self._send(peer.id, ack_frame(term, sent, index, True, True))
-        else:
-            self._follower.acknowledge(peer, term, sent, index)
+        self._keep(peer, term, sent, command, index, entry_term)
         if commit > index:
             commit = index
         if commit > <uint64_t>log.commit_index:
@@ -226,49 +208,34 @@ cdef class OrdinaryPath:
             leader.on_answer(peer)
         return True
 
-    cdef bint _add(self, bytes command, uint64_t index, uint64_t term) except -1:
-        """As ``Journal.add``, and ``Journal.flush`` if that writes at once. Returns whether the entry is durable now."""
-        cdef list segments
-        cdef uint64_t size = RECORD_BYTES + PyBytes_GET_SIZE(command)
-        disk = self._disk
-        journal = self._journal
-        if disk is None or disk._writes or disk._group is not None or disk.failed is not None or disk.next_index != index:
-            journal.add(command, index, term)
-            return False
-        segments = <list>disk._segments
-        segment = segments[len(segments) - 1]
-        header = segment.header
-        cdef uint64_t used = segment.used
-        if not segment.begun or used + size > <uint64_t>header.capacity:
-            journal.add(command, index, term)
-            return False
-        cdef uint64_t position = disk.end
-        settled = disk.settled
+    cdef int _keep(self, object peer, uint64_t term, object sent, bytes command, uint64_t index, uint64_t entry_term) except -1:
+        """As ``Journal.add`` and ``FollowerLog.acknowledge``."""
         try:
-            segment.file.pwrite(entry_record(header, position, index, term, settled, command), used)
-        except OSError as error:
-            journal.add(command, index, term)
-            disk._fail(error)
-            return False
-        segment.used = used + size
-        disk.next_index = index + 1
-        disk._proven = settled
-        disk.end = disk.settled = disk._last_content_end = position + size
-        journal._starts.append(position)
-        self._entries.append((command, index, term))
-        journal._size += size
-        if disk._doomed or len(segments) > 1 and segments[1].header.base <= disk._keep_from:
-            disk._drop(disk._keep_from)
-        return True
+            added = self._disk.add(command, index, entry_term)
+        except OSError:
+            self._follower.acknowledge(peer, term, sent, index)  # It meets the same error.
+            return 0
+        if not added:
+            self._journal.add(command, index, entry_term)
+            self._follower.acknowledge(peer, term, sent, index)
+        elif self._disk.synced:
+            self._disk.sync(partial(self._acknowledge, peer, term, sent, index, peer.connected_at))
+        else:
+            self._send(peer.id, ack_frame(term, sent, index, True, True))
+        return 0
+
+    def _acknowledge(self, peer, term, sent, index, connected_at):
+        """What ``FollowerLog.acknowledge`` does after a sync, on a node that has joined."""
+        engine = self._engine
+        if term == engine.term and engine.leader is peer.node and connected_at == peer.connected_at and not self._runtime.stopped:
+            try:
+                self._send(peer.id, ack_frame(term, sent, index, True, self._members.joined))
+            except Exception as error:
+                self._runtime.guard(_raise, error)
 
     cdef int _commit(self) except -1:
         """As ``Replication._commit``."""
-        disk = self._disk
-        cdef list held = []
-        if disk is not None and disk.settled == disk.end:
-            held.append((<tuple>self._entries[len(self._entries) - 1])[1])
-        else:
-            held.append(self._journal.durable_index)
+        cdef list held = [self._disk.durable_index()]
         for peer in <tuple>self._members.voters:
             if peer.voter:
                 held.append(peer.match)

@@ -7,6 +7,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy, strlen
+from functools import partial
 from zlib import crc32
 
 from cluster._cursor cimport Cursor, left, load_u16, load_u32, load_u64, read_array, read_uint, write_big, write_uint
@@ -200,4 +201,5 @@ def ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, bint vote
     return PyBytes_FromStringAndSize(<const char *>room, at - room)
 
 
+include "_ordinary_journal.pxi"
 include "_ordinary.pxi"

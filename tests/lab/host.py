@@ -229,6 +229,9 @@ class SimEnv:
 
         self._host._run(self._life, go, ())
 
+    def start_sync_thread(self) -> None:
+        """There is none."""
+
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         """It takes a while, in which the node goes on; jobs keep their order."""
         loop = self._host.loop

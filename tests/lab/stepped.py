@@ -82,6 +82,9 @@ class SteppedEnv:
     def on_disk_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         self.disk_jobs.append((work, done))
 
+    def start_sync_thread(self) -> None:
+        """There is none."""
+
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         self.on_disk_thread(work, done)
 

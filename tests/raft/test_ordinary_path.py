@@ -38,7 +38,7 @@ def play(profile: str, seed: int) -> tuple[Any, ...]:
     return world.messages, world.checksum, len(world.checker.acked), disks
 
 
-@pytest.mark.parametrize("profile", ["base", "storm", "members"])
+@pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
 @pytest.mark.timeout(300)
 def test_both_forms_send_and_write_the_same_bytes(profile: str) -> None:
     for seed in SEEDS:

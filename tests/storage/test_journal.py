@@ -151,9 +151,12 @@ class OnThisDisk(JournalMachine):
         return self.real, str(self.path / "data"), self.wait
 
     def wait(self) -> None:
-        """Until the disk thread has done what it has, and what came of it."""
+        """Until the threads have done what they have, and what came of it."""
         for _ in range(3):
             passed = asyncio.Event()
+            self.storage.journal.sync(passed.set)
+            self.loop.run_until_complete(passed.wait())
+            passed.clear()
             self.real.on_disk_thread(lambda: None, lambda error, passed=passed: passed.set())  # type: ignore[misc]
             self.loop.run_until_complete(passed.wait())
 

@@ -73,14 +73,13 @@ def test_a_member_that_was_removed_is_told_when_it_begins_again(begin: Begin, tm
         assert "was removed from its raft group" in why_not(begin, tmp_path, second, peers=[first]).detail
 
 
-def test_a_node_that_stops_later_says_why_to_its_own_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_a_node_that_stops_later_says_why_to_its_own_process(tmp_path: Path) -> None:
     (port,) = free_ports(1)
 
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    with join(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator:
-        monkeypatch.setattr("tenure.cluster.platform.files.RealFile.pwrite", full)
+    with join(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator, open("/dev/full", "wb") as full:
+        (journal,) = (fd for fd in Path("/proc/self/fd").iterdir() if fd.resolve() in set(tmp_path.rglob("journal-*")))
+        os.dup2(full.fileno(), int(journal.name), inheritable=False)
 
         def told() -> bool:
             with pytest.raises(tenure.CoordinationError) as caught:

@@ -1,0 +1,143 @@
+# The ordinary way of an entry into the journal and onto the disk. Included by _peer.pyx.
+
+cdef enum:
+    ENTRY_RECORD = 1
+    RECORD_BYTES = 40
+
+
+cdef inline uint8_t *write_little(uint8_t *at, uint64_t value, int width) noexcept nogil:
+    """A little-endian number. Returns the byte behind it."""
+    cdef int i
+    for i in range(width):
+        at[i] = <uint8_t>(value >> (8 * i))
+    return at + width
+
+
+cdef bytes entry_record(object header, uint64_t position, uint64_t index, uint64_t term, uint64_t settled, bytes command):
+    """As ``journal_format.encode_record``."""
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(command)
+    cdef bytes record = PyBytes_FromStringAndSize(NULL, RECORD_BYTES + size)
+    cdef uint8_t *start = <uint8_t *>PyBytes_AS_STRING(record)
+    cdef uint8_t *at = write_little(start + 8, <uint64_t>size, 4)
+    at = write_little(write_little(write_little(write_little(at, ENTRY_RECORD, 4), index, 8), term, 8), settled, 8)
+    memcpy(at, PyBytes_AS_STRING(command), size)
+    cdef uint64_t seed = (<uint64_t>header.seed + position) & 0xffffffff
+    memcpy(start, PyBytes_AS_STRING(<bytes>header.mark), 4)
+    checked = PyMemoryView_FromMemory(<char *>start + 8, RECORD_BYTES - 8 + size, PyBUF_READ)
+    write_little(start + 4, crc32(checked, seed), 4)
+    return record
+
+
+@cython.final
+cdef class OrdinaryJournal:
+    """What ``Journal`` and ``SegmentLog`` do with an entry that fits into the present segment. A part of ``OrdinaryPath``."""
+
+    cdef object _journal
+    cdef object _disk
+    cdef object _clock
+    cdef object _on_group_done
+    cdef list _entries
+    cdef list _starts
+    cdef list _segments     # None without a data directory
+    cdef bint synced
+
+    def __init__(self, journal, clock):
+        self._journal = journal
+        self._disk = journal._log
+        self._clock = clock
+        self._on_group_done = self._group_done
+        self._entries = journal._entries
+        self._starts = journal._starts
+        self._segments = getattr(self._disk, "_segments", None)
+        self.synced = getattr(self._disk, "_synced", False)
+
+    cdef bint add(self, bytes command, uint64_t index, uint64_t term) except -1:
+        """As ``Journal.add`` and ``Journal.flush``. Returns False, and does nothing, if they have more to do than usual.
+
+        Unless ``synced``, the entry is then durable. Raises OSError as ``flush`` does.
+        """
+        cdef uint64_t size = RECORD_BYTES + PyBytes_GET_SIZE(command)
+        if self._segments is None:
+            return False
+        disk = self._disk
+        segment = self._segments[len(self._segments) - 1]
+        header = segment.header
+        cdef list writes = disk._writes
+        cdef uint64_t used = segment.used
+        if (disk.failed is not None or <uint64_t>disk.next_index != index or not segment.begun or used + size > <uint64_t>header.capacity
+                or not self.synced and (writes or disk._group is not None)):
+            return False
+        cdef uint64_t position = disk.end
+        settled = disk.settled
+        record = entry_record(header, position, index, term, settled, command)
+        segment.used = used + size
+        disk.next_index = index + 1
+        disk._proven = settled
+        disk.end = disk._last_content_end = position + size
+        self._starts.append(position)
+        self._entries.append((command, index, term))
+        self._journal._size += size
+        if not self.synced:
+            try:
+                segment.file.pwrite(record, used)
+            except OSError as error:
+                disk._fail(error)
+                raise
+            disk.settled = position + size
+            self._drop(disk._keep_from)
+        elif writes:
+            (<list>(<tuple>writes[len(writes) - 1])[2]).append(record)
+        else:
+            writes.append((segment, used, [record]))
+        return True
+
+    cdef int sync(self, object done) except -1:
+        """As ``SegmentLog.sync``, right after ``add``."""
+        (<list>self._disk._callbacks).append(done)
+        return self._start_group() if self._disk._group is None else 0
+
+    cdef uint64_t durable_index(self) except? 0:
+        """As ``Journal.durable_index``. Mostly all entries are durable, or all but the last one."""
+        cdef uint64_t settled = self._disk.settled
+        cdef Py_ssize_t at
+        for at in range(len(self._starts) - 1, max(len(self._starts) - 3, -1), -1):
+            if <uint64_t>self._starts[at] < settled:
+                return (<tuple>self._entries[at])[1]
+        return self._journal.durable_index
+
+    cdef int _start_group(self) except -1:
+        """As ``SegmentLog._start_group``."""
+        disk = self._disk
+        cdef list group = disk._writes
+        segment, offset, records = group[0]
+        if len(group) > 1 or not segment.begun:
+            disk._start_group()
+            return 0
+        disk._group, disk._group_end, disk._group_keeps_from, disk._writes = group, disk.end, disk._keep_from, []
+        disk._group_began_s = self._clock()
+        disk._group_callbacks, disk._callbacks = disk._callbacks, []
+        disk._work.write(segment.file, b"".join(records), offset, self._on_group_done)
+        return 0
+
+    def _group_done(self, error):
+        """As ``SegmentLog._group_done``."""
+        disk = self._disk
+        if error is not None:
+            disk._group_done(error)
+            return
+        disk._sync_s += <double>self._clock() - <double>disk._group_began_s
+        cdef list callbacks = disk._group_callbacks
+        keep_from = disk._group_keeps_from
+        disk._group_callbacks, disk._group, disk.settled = [], None, disk._group_end
+        disk.syncs += 1
+        if disk._callbacks:
+            self._start_group()
+        self._drop(keep_from)
+        for callback in callbacks:
+            callback()
+
+    cdef int _drop(self, uint64_t keep_from) except -1:
+        """As ``SegmentLog._drop``."""
+        if self._disk._doomed or len(self._segments) > 1 and <uint64_t>self._segments[1].header.base <= keep_from:
+            self._disk._drop(keep_from)
+        return 0
