@@ -26,7 +26,7 @@ def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
         UsageError: the directory is not empty, is in use, or cannot be used. Nothing was changed.
         CoordinationError: the disk failed or is full. Remove what was written.
     """
-    data = encode_snapshot(new.index, new.term, new.members, new.state)
+    data = encode_snapshot(new.index, new.term, new.members, new.state)[:]
     if len(data) > SNAPSHOT_MAX_BYTES:
         raise UsageError(f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES", "It cannot be sent to other nodes")
     state = PersistentState(

@@ -212,6 +212,13 @@ class PeerNetwork(Protocol):
     def close(self) -> None: ...
 
 
+class Content(Protocol):
+    """Bytes, or something that makes them as you take slices. Take each part once, from the beginning to the end, on any thread."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, part: slice, /) -> bytes: ...
+
+
 class StateMachine(Protocol):
     """The state that the log changes. Calls come in the log's order and raise only the errors named here."""
 
@@ -221,7 +228,7 @@ class StateMachine(Protocol):
         Raises CoordinationError if this node does not know its format. Nothing was applied then, and no later command may be.
         """
 
-    def freeze(self) -> Callable[[], bytes]:
+    def freeze(self) -> Callable[[], Content]:
         """Return a function that encodes the current state. Call it once, on any thread, while this goes on applying."""
 
     def restore(self, state: bytes) -> None:

@@ -14,12 +14,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster._table import join_large
+from tenure.cluster.platform.ports import Content
 from tenure.cluster.protocol.codec import pack, unpack
 
 RESERVED: Final = 0xFF
 """First byte of entries that the raft group writes about itself."""
 
-_PREFIX: Final = bytes((RESERVED,))
+MEMBERS_PREFIX: Final = bytes((RESERVED,))
 _KIND: Final = 1
 
 MAGIC: Final = b"TNRSNAP1"
@@ -37,11 +38,11 @@ class MemberList:
 
 
 def encode_member_list(names: Iterable[str], change: bytes = b"") -> bytes:
-    return _PREFIX + pack((_KIND, sorted(names), change))
+    return MEMBERS_PREFIX + pack((_KIND, sorted(names), change))
 
 
 def is_member_list(command: bytes) -> bool:
-    return command[:1] == _PREFIX
+    return command[:1] == MEMBERS_PREFIX
 
 
 def decode_member_list(index: int, command: bytes) -> MemberList:
@@ -65,9 +66,23 @@ class SnapshotContent:
     state: bytes
 
 
-def encode_snapshot(index: int, term: int, members: Sequence[str], state: bytes) -> bytes:
+@dataclass(frozen=True, slots=True)
+class _Joined:
+    front: bytes
+    state: Content
+
+    def __len__(self) -> int:
+        return len(self.front) + len(self.state)
+
+    def __getitem__(self, part: slice, /) -> bytes:
+        start, stop = (max(0, at - len(self.front)) for at in part.indices(len(self))[:2])
+        front, state = self.front[part], self.state[start:stop]
+        return join_large([front, state]) if front else state
+
+
+def encode_snapshot(index: int, term: int, members: Sequence[str], state: Content) -> Content:
     head = pack((index, term, list(members)))
-    return join_large([MAGIC, _LENGTH.pack(len(head)), head, state])
+    return _Joined(MAGIC + _LENGTH.pack(len(head)) + head, state)
 
 
 def decode_snapshot(data: bytes) -> SnapshotContent:

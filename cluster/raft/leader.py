@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -18,6 +19,7 @@ from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import SnapshotSender
+from tenure.cluster.storage import Entry
 
 logger = logging.getLogger(__name__)
 
@@ -243,7 +245,26 @@ class Replication:
             if peer.next <= self._log.first:
                 self._snapshots.begin(peer)
                 return
+            if peer.next < self._journal.loaded_from:
+                self._load(peer)
+                return
             self.send_append(peer, self._batch(peer.next))
+
+    def _load(self, peer: Peer) -> None:
+        """The follower needs entries that are only on disk. Read those of one append."""
+        if not peer.loading:
+            peer.loading = True
+            self._journal.load(peer.next, APPEND_MAX_ENTRIES, APPEND_MAX_BYTES, partial(self._runtime.guard, self._loaded, peer))
+
+    def _loaded(self, peer: Peer, entries: list[Entry], error: BaseException | None) -> None:
+        peer.loading = False
+        if error is not None:
+            self._runtime.stop(f"the journal of this node cannot be read: {error}")
+        elif self.leads and peer in self._members.followers:
+            # They are committed, so they are right in any term. But the follower may need others by now.
+            if peer.open and peer.next == entries[0][1] > self._log.first and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX:
+                self.send_append(peer, [(term, command) for command, _, term in entries])
+            self.replicate(peer)
 
     def _batch(self, index: int) -> list[tuple[int, bytes]]:
         """The entries from ``index`` on that fit into one append."""

@@ -82,7 +82,7 @@ class Members:
     def lists_in_log(self, after: int) -> list[MemberList]:
         return [
             decode_member_list(index, command)
-            for command, index, _ in self._runtime.journal[:]
+            for command, index, _ in self._runtime.journal.in_memory()
             if index > after and is_member_list(command)
         ]
 

@@ -52,6 +52,7 @@ class Peer:
         voter: whether its acknowledgements count. Those of a node that still catches up do not.
         open: it takes appends: it is connected and needs no snapshot.
         in_flight: last indexes of the appends with entries that it has not answered.
+        loading: entries are being read from disk for it.
         sent_at: when the last append or piece was sent.
         answered: when the latest message that it has answered was sent.
         restarted: when sending last restarted after a refusal. Refusals of earlier appends are out of date.
@@ -68,6 +69,7 @@ class Peer:
         "hello",
         "id",
         "in_flight",
+        "loading",
         "match",
         "next",
         "node",
@@ -86,6 +88,7 @@ class Peer:
         self.hello: Hello | None = None
         self.in_flight: deque[int] = deque()
         self.sent_at = -inf
+        self.loading = False
         self.begin(1)
 
     def begin(self, last_index: int) -> None:

@@ -8,12 +8,14 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
+from math import inf
 from typing import Any, Final
 
+from tenure.cluster.platform.ports import Content
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import PIECE_BYTES, PIECES_IN_FLIGHT_MAX, SNAPSHOT_MAX_BYTES
 from tenure.cluster.raft.follower import FollowerLog
-from tenure.cluster.raft.formats import MemberList, decode_snapshot, encode_snapshot
+from tenure.cluster.raft.formats import MEMBERS_PREFIX, MemberList, decode_snapshot, encode_snapshot
 from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.progress import Outgoing, Peer, SendingClock, Transfer
 from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
@@ -26,6 +28,9 @@ logger = logging.getLogger(__name__)
 STAGGER: Final = 0.5
 SNAPSHOTS_OF_LOG: Final = 2
 """The log grows by at least this many times the last snapshot before the next one is taken: snapshots stay a small part of the work."""
+
+LOADED_SHARE: Final = 1 / 16
+"""This share of ``compact_bytes`` stays in memory. Older entries are read from disk if a follower needs them."""
 
 DROP_SLICE_ENTRIES: Final = 1 << 14
 """The log is shortened by at most this many entries at a time. Half a million at once take longer than a heartbeat."""
@@ -224,8 +229,12 @@ class Compaction:
         rank = config.members.index(config.node_id) / len(config.members)
         self._compact_at = int(config.compact_bytes * (1.0 + rank * STAGGER))
         self._snapshot_bytes = 0
+        self._loaded_max = config.compact_bytes * LOADED_SHARE if self._journal.on_disk else inf
 
     def compact_if_due(self) -> None:
+        if self._journal.loaded_bytes > self._loaded_max and not self._log.installing:
+            # A little more than necessary, so that this is rare.
+            self._journal.unload(self._log.applied_index, int(self._loaded_max * 0.9), MEMBERS_PREFIX)
         if self._journal.size_bytes < self._compact_at or self._saving or self._log.installing or self._runtime.stopped:
             return
         # A node that has not joined does not know the members that a snapshot must name.
@@ -240,14 +249,16 @@ class Compaction:
         self._saving = True
         self._started = self._runtime.clock()
         frozen, names = self._runtime.machine.freeze(), self._members.lists[0].names
-        made: list[bytes] = []
+        made: list[Content] = []
 
         def encode() -> None:
-            made.append(encode_snapshot(index, term, names, frozen()))
+            data = encode_snapshot(index, term, names, frozen())
+            # A file takes it block by block, so it is never in memory twice.
+            made.append(data if self._journal.on_disk else data[:])
 
         self._runtime.env.on_work_thread(encode, partial(self._runtime.guard, self._encoded, index, term, made))
 
-    def _encoded(self, index: int, term: int, made: list[bytes], error: BaseException | None) -> None:
+    def _encoded(self, index: int, term: int, made: list[Content], error: BaseException | None) -> None:
         if error is not None:
             self._saved(index, error)
             return
@@ -280,9 +291,9 @@ class Compaction:
         """
         if not self._log.installing:
             journal, log = self._journal, self._log
-            entries = journal[: max(0, min(through - log.first, DROP_SLICE_ENTRIES) + 1)]
+            sizes = journal.command_sizes(max(0, min(through - log.first, DROP_SLICE_ENTRIES) + 1))
             spare = journal.command_bytes - self._runtime.config.tail_bytes
-            pos = bisect_right(list(accumulate(len(command) for command, _, _ in entries)), spare) - 1
+            pos = bisect_right(list(accumulate(sizes)), spare) - 1
             if pos > 0:
                 journal.deleteEntriesTo(pos)
                 log.first = journal[0][1]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.cluster.backup import ID_BYTES, Backup, encode
-from tenure.cluster.platform.ports import Env, Handle
+from tenure.cluster.platform.ports import Content, Env, Handle
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import replies
@@ -31,7 +31,7 @@ class Backups:
         describe: the log's status: node id, applied index, term, members, and whether the state is ``abreast`` of the log.
     """
 
-    def __init__(self, env: Env, freeze: Callable[[], Callable[[], bytes]], describe: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, env: Env, freeze: Callable[[], Callable[[], Content]], describe: Callable[[], dict[str, Any]]) -> None:
         self._env = env
         self._freeze = freeze
         self._describe = describe
@@ -71,7 +71,7 @@ class Backups:
 
         def work() -> None:
             made.append(
-                encode(Backup(backup_id, made_ms, status["node_id"], status["applied_index"], status["term"], members, frozen()))
+                encode(Backup(backup_id, made_ms, status["node_id"], status["applied_index"], status["term"], members, frozen()[:]))
             )
 
         made_ms = int(self._env.wall() * 1000)

@@ -11,7 +11,7 @@ from tenure.cluster._wire import OrdinaryBatches
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
-from tenure.cluster.platform.ports import Connection, Env, Handle, Hello, ReplicatedLog, Welcome
+from tenure.cluster.platform.ports import Connection, Content, Env, Handle, Hello, ReplicatedLog, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.server import events as event_limits
@@ -118,7 +118,7 @@ class Server(ServerContext):
         self.waits.queues.freed(freed)
         self._arm_sweep()
 
-    def freeze(self) -> Callable[[], bytes]:
+    def freeze(self) -> Callable[[], Content]:
         return self.table.freeze()
 
     def restore(self, state: bytes) -> None:

@@ -6,10 +6,11 @@ Names in mixedCase belong to the engine, which accepts any object with these met
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
-from itertools import pairwise
-from typing import overload
+from itertools import accumulate, pairwise
+from typing import Final, overload
 
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.journal_format import Entry
@@ -17,6 +18,9 @@ from tenure.cluster.storage.meta import Meta
 from tenure.cluster.storage.segments import SegmentLog
 
 logger = logging.getLogger(__name__)
+
+# So many take about 3 ms.
+UNLOAD_MAX_ENTRIES: Final = 1 << 14
 
 
 class MemoryLog:
@@ -58,10 +62,13 @@ class Journal:
 
     Positions (``pos``) count from the first live entry. A change is durable when a later ``sync`` has called back.
 
+    The first entries may be *old*: their commands are only on disk, and the list shows them empty. The others are *loaded*.
+
     After an I/O error the node must stop. The list in memory still works, but nothing becomes durable any more, no ``sync`` calls back, and
     ``flush`` raises.
 
     Attributes:
+        loaded_bytes: the size of the loaded entries on disk.
         on_error: called once, on the loop, with the error that made the journal or the meta file unusable.
     """
 
@@ -70,7 +77,11 @@ class Journal:
         self._meta = meta
         self._entries = list(entries)
         self._starts = list(starts)
-        self._size = sum(map(_size, self._entries))
+        self._old_terms, self._old_sizes, self._old_starts = array("Q"), array("I"), array("Q")
+        self._old_bytes = 0
+        self._kept: list[Entry] = []
+        self.loaded_bytes = sum(map(_size, self._entries))
+        self.on_disk = isinstance(log, SegmentLog)
         self._reported = False
         self.on_error: Callable[[BaseException], None] = _unheard
         log.on_error = self.failed
@@ -79,24 +90,35 @@ class Journal:
             log.drop_before(self._starts[0])
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._old_terms) + len(self._entries)
 
     @overload
     def __getitem__(self, pos: int) -> Entry: ...
     @overload
     def __getitem__(self, pos: slice) -> list[Entry]: ...
     def __getitem__(self, pos: int | slice) -> Entry | list[Entry]:
-        return self._entries[pos]
+        old = len(self._old_terms)
+        if not old or pos == -1:
+            return self._entries[pos]
+        at = range(len(self))[pos]
+        if isinstance(at, range):
+            return self._entries[at.start - old : at.stop - old : at.step] if old <= at.start <= at.stop else [self[each] for each in at]
+        return self._entries[at - old] if at >= old else (b"", self.loaded_from - old + at, self._old_terms[at])
+
+    def command_sizes(self, count: int) -> list[int]:
+        """The sizes of the first ``count`` commands."""
+        old = self._old_sizes[:count]
+        return [*old, *(len(command) for command, _, _ in self._entries[: count - len(old)])]
 
     @property
     def size_bytes(self) -> int:
         """The size of the live entries on disk."""
-        return self._size
+        return self._old_bytes + self.loaded_bytes
 
     @property
     def command_bytes(self) -> int:
         """The size of their commands."""
-        return self._size - r.RECORD_BYTES * len(self._entries)
+        return self.size_bytes - r.RECORD_BYTES * len(self)
 
     @property
     def syncs(self) -> tuple[int, float]:
@@ -122,28 +144,31 @@ class Journal:
         self._starts.append(self._log.append(r.ENTRY, index, term, command))
         self._entries.append((command, index, term))
         self._log.next_index = index + 1
-        self._size += r.RECORD_BYTES + len(command)
+        self.loaded_bytes += r.RECORD_BYTES + len(command)
 
     def deleteEntriesFrom(self, pos: int) -> None:
         """Delete the entry at ``pos`` and all after it, because they conflict with the leader's log."""
-        gone = self._entries[pos:]
-        if not gone:
+        old = len(self._old_terms)
+        if pos >= len(self):
             return
-        self._log.append(r.CUT, gone[0][1], 0, b"")
-        self._log.next_index = gone[0][1]
-        self._forget(slice(pos, None), gone)
+        index = self[pos][1]
+        if old and pos <= old:
+            raise ValueError(f"entry {index} is committed, and cannot be deleted")
+        self._log.append(r.CUT, index, 0, b"")
+        self._log.next_index = index
+        self._forget(slice(0), slice(pos - old, None))
 
     def deleteEntriesTo(self, pos: int) -> None:
         """Delete the first ``pos`` entries. Whole segments are removed when the new head is durable.
 
         A finished ``snapshots.save`` must cover these entries. A head beyond the snapshot counts as damage at the next start.
         """
-        gone = self._entries[:pos]
-        if not gone:
+        pos = min(pos, len(self))
+        if pos <= 0:
             return
-        record = self._log.append(r.HEAD, gone[-1][1] + 1, 0, b"")
-        self._forget(slice(pos), gone)
-        self._log.drop_before(self._starts[0] if self._starts else record)
+        record = self._log.append(r.HEAD, self[0][1] + pos, 0, b"")
+        self._forget(slice(pos), slice(max(0, pos - len(self._old_terms))))
+        self._log.drop_before((self._old_starts or self._starts or [record])[0])
 
     def reset(self, entries: Sequence[Entry]) -> None:
         """Replace the whole log by ``entries``, contiguous by index. A crash leaves either the old log or the new one."""
@@ -153,9 +178,10 @@ class Journal:
                 raise ValueError(f"entry {after[1]} cannot follow entry {before[1]}")
         first = entries[0][1] if entries else 0
         record = self._log.append(r.RESET, first, len(entries), r.encode_entries(entries))
+        self._forget(slice(None), slice(0))
         self._entries[:] = entries
         self._starts[:] = [record] * len(entries)
-        self._size = sum(map(_size, entries))
+        self.loaded_bytes = sum(map(_size, entries))
         self._log.next_index = entries[-1][1] + 1 if entries else 0
         self._log.drop_before(record)
 
@@ -163,9 +189,57 @@ class Journal:
         """Empty the log; any index may come next. Prefer ``reset``: a crash before the next ``add`` leaves the log empty."""
         self.reset(())
 
-    def _forget(self, where: slice, gone: Sequence[Entry]) -> None:
-        del self._entries[where], self._starts[where]
-        self._size -= sum(map(_size, gone))
+    def _forget(self, old: slice, loaded: slice) -> None:
+        sizes = self._old_sizes[old]
+        self._old_bytes -= sum(sizes) + r.RECORD_BYTES * len(sizes)
+        self.loaded_bytes -= sum(map(_size, self._entries[loaded]))
+        del self._old_terms[old], self._old_sizes[old], self._old_starts[old], self._entries[loaded], self._starts[loaded]
+        self._kept = [entry for entry in self._kept if self._old_terms and entry[1] >= self[0][1]]
+
+    # Old entries.
+
+    @property
+    def loaded_from(self) -> int:
+        """The index of the first entry that is not old."""
+        return self._entries[0][1]
+
+    def in_memory(self) -> list[Entry]:
+        """The old entries that ``unload`` has kept, and the loaded ones."""
+        return self._kept + self._entries
+
+    def unload(self, before: int, keep_bytes: int, keep_prefix: bytes) -> None:
+        """Make the first entries old until ``keep_bytes`` are loaded. Only durable ones before the committed index ``before`` qualify.
+
+        Those whose command begins with ``keep_prefix`` stay ``in_memory``.
+        """
+        count = min(min(before, self.durable_index) - self.loaded_from, UNLOAD_MAX_ENTRIES)
+        done = size = 0
+        for command, index, term in self._entries[: max(0, count)]:
+            if self.loaded_bytes - size <= keep_bytes:
+                break
+            if command.startswith(keep_prefix):
+                self._kept.append((command, index, term))
+            self._old_terms.append(term)
+            self._old_sizes.append(len(command))
+            size += r.RECORD_BYTES + len(command)
+            done += 1
+        self._old_starts.extend(self._starts[:done])
+        del self._entries[:done], self._starts[:done]
+        self._old_bytes += size
+        self.loaded_bytes -= size
+
+    def load(self, index: int, count: int, full_bytes: int, done: Callable[[list[Entry], BaseException | None], None]) -> None:
+        """Read old entries from ``index`` on: at most ``count``, and only until their commands reach ``full_bytes``. They stay old.
+
+        ``done`` gets them on the loop, or an OSError or StorageDamaged.
+        """
+        assert isinstance(self._log, SegmentLog)
+        pos = index - self[0][1]
+        sums = list(accumulate(self._old_sizes[pos : pos + count]))
+        starts = self._old_starts[pos : pos + min(len(sums), bisect_left(sums, full_bytes) + 1)]
+        # The entries of a reset share one record.
+        later = (each[at] for each in (self._old_starts, self._starts) if (at := bisect_right(each, starts[-1])) < len(each))
+        self._log.read(index, starts, next(later, self._log.settled), done)
 
     # Durability.
 
@@ -220,7 +294,7 @@ class Journal:
 
     def getRaftCommitIndex(self) -> int:
         """Return the first live index, which is certainly committed. The leader tells the rest."""
-        return self._entries[0][1] if self._entries else 1
+        return self[0][1] if self._entries else 1
 
 
 def _size(entry: Entry) -> int:

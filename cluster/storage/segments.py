@@ -19,12 +19,15 @@ import errno
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from tenure.cluster.platform.ports import Disk, Env, File
 from tenure.cluster.storage import journal_format as r
+from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
-from tenure.cluster.storage.journal_format import Header
+from tenure.cluster.storage.journal_format import Entry, Header
 from tenure.cluster.storage.replay import Log, Segment
 
 # The size of a segment file. Each new file costs one more sync.
@@ -239,6 +242,31 @@ class SegmentLog:
         """Sync on the calling thread, while the storage is being opened. Raises OSError."""
         self._settle_now()
         self._drop(self._keep_from)
+
+    # Reading.
+
+    def read(self, index: int, starts: Sequence[int], end: int, done: Callable[[list[Entry], BaseException | None], None]) -> None:
+        """Read the entries from ``index`` on whose settled records begin at ``starts`` and end by ``end``, as far as one segment has them.
+
+        The disk thread also removes segments, so it cannot do so in between.
+        """
+        segment = next(segment for segment in self._segments if starts[0] < segment.end)
+        header, size = segment.header, min(end, segment.end) - starts[0]
+        entries: list[Entry] = []
+
+        def work() -> None:
+            assert segment.file is not None
+            data = segment.file.pread(size, r.offset_of(header, starts[0]))
+            # As if the file began there.
+            shifted = replace(header, base=starts[0] + r.HEADER_BYTES)
+            for start in dict.fromkeys(start for start in starts if start < starts[0] + size):
+                record = r.decode_record(shifted, data, start - starts[0], len(data))
+                if record is None:
+                    raise StorageDamaged(segment.name, r.offset_of(header, start), "this is not the record that was written")
+                found = r.decode_entries(record.data) if record.kind == r.RESET else [(record.data, record.index, record.term)]
+                entries.extend(entry for entry in found if 0 <= entry[1] - index < len(starts) and starts[entry[1] - index] == start)
+
+        self._work.submit(work, partial(done, entries))
 
     # Writing. The disk thread runs ``_make``, ``_create`` and ``_remove``, and ``_write`` if it syncs or there is no file yet.
 

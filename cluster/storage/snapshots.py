@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from tenure.cluster.platform.ports import Disk, Env
+from tenure.cluster.platform.ports import Content, Disk, Env
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
 
@@ -49,9 +49,9 @@ class MemorySnapshots:
     def index(self) -> int:
         return self._latest[0] if self._latest else 0
 
-    def save(self, index: int, term: int, data: bytes, done: Done) -> None:
+    def save(self, index: int, term: int, data: Content, done: Done) -> None:
         if index > self.index:
-            self._latest = (index, term, data)
+            self._latest = (index, term, data[:])
         self._env.call_soon(done, None)
 
     def fits(self, size: int) -> bool:
@@ -73,14 +73,14 @@ class FileSnapshots:
         self._work = work
         self._directory = directory
         self._index = index
-        self._queue: deque[tuple[Snapshot, Done]] = deque()
+        self._queue: deque[tuple[tuple[int, int, Content], Done]] = deque()
 
     @property
     def index(self) -> int:
         """The index of the newest snapshot; 0: there is none."""
         return self._index
 
-    def save(self, index: int, term: int, data: bytes, done: Done) -> None:
+    def save(self, index: int, term: int, data: Content, done: Done) -> None:
         """Save a snapshot. Later ``done`` is called on the loop, with None or with an OSError.
 
         ``done(None)`` means that this snapshot or a newer one is durable. After an error the previous one is intact, and you can try again.
@@ -195,7 +195,7 @@ def encode_header(index: int, term: int, size: int) -> bytes:
     return front + _CRC.pack(zlib.crc32(front))
 
 
-def slices(disk: Disk, snapshot: Snapshot) -> Iterator[bool]:
+def slices(disk: Disk, snapshot: tuple[int, int, Content]) -> Iterator[bool]:
     """Write one snapshot, one block with each step. It is complete when the iteration ends."""
     index, term, data = snapshot
     name = snapshot_name(index)
@@ -208,9 +208,9 @@ def slices(disk: Disk, snapshot: Snapshot) -> Iterator[bool]:
         if disk.free_bytes() < file_bytes(len(data)):
             raise OSError(errno.ENOSPC, "No space left on device")
         file.pwrite(header, 0)
-        view, offset = memoryview(data), len(header)
-        for number, start in enumerate(range(0, len(view), BLOCK_BYTES)):
-            block = view[start : start + BLOCK_BYTES]
+        offset = len(header)
+        for number, start in enumerate(range(0, len(data), BLOCK_BYTES)):
+            block = data[start : start + BLOCK_BYTES]
             file.pwrite(b"".join((block, _CRC.pack(zlib.crc32(block, seed + number & 0xFFFF_FFFF)))), offset)
             file.datasync()
             offset += len(block) + _CRC.size

@@ -245,7 +245,7 @@ cdef class OrdinaryPath:
         held.sort(reverse=True)
         cdef uint64_t index = held[majority - 1]
         log = self._log
-        if index > <uint64_t>log.commit_index and (<tuple>self._entries[index - <uint64_t>log.first])[2] == self._engine.term:
+        if index > <uint64_t>log.commit_index and self._disk.entry(index)[2] == self._engine.term:
             log.commit_index = index
             log.abreast = log.abreast or index
             self._apply(index)
@@ -254,7 +254,7 @@ cdef class OrdinaryPath:
     cdef int _apply(self, uint64_t index) except -1:
         """As ``RaftLog.apply``, when everything up to ``index`` has just become committed."""
         log = self._log
-        cdef tuple entry = <tuple>self._entries[index - <uint64_t>log.first]
+        cdef tuple entry = self._disk.entry(index)
         cdef bytes command = <bytes>entry[0]
         if (log._applying or self._runtime.stopped or index != <uint64_t>log.applied_index + 1
                 or PyBytes_GET_SIZE(command) < 2 or <uint8_t>PyBytes_AS_STRING(command)[0] == RESERVED):
@@ -269,8 +269,9 @@ cdef class OrdinaryPath:
             log.applied_index = index
         finally:
             log._applying = False
-        if (<uint64_t>log.commit_index != index or self._receiver._incoming is not None
-                or self._journal._size >= self._compaction._compact_at):
+        cdef uint64_t loaded = self._journal.loaded_bytes
+        if (<uint64_t>log.commit_index != index or self._receiver._incoming is not None or loaded > <double>self._compaction._loaded_max
+                or loaded + <uint64_t>self._journal._old_bytes >= <uint64_t>self._compaction._compact_at):
             # This also applies what was committed meanwhile.
             log.apply()
         return 0

@@ -76,7 +76,7 @@ cdef class OrdinaryJournal:
         disk.end = disk._last_content_end = position + size
         self._starts.append(position)
         self._entries.append((command, index, term))
-        self._journal._size += size
+        self._journal.loaded_bytes += size
         if not self.synced:
             try:
                 segment.file.pwrite(record, used)
@@ -95,6 +95,12 @@ cdef class OrdinaryJournal:
         """As ``SegmentLog.sync``, right after ``add``."""
         (<list>self._disk._callbacks).append(done)
         return self._start_group() if self._disk._group is None else 0
+
+    @cython.boundscheck(True)
+    cdef tuple entry(self, uint64_t index):
+        """An entry that is not old."""
+        cdef Py_ssize_t last = len(self._entries) - 1
+        return self._entries[last - <Py_ssize_t>(<uint64_t>(<tuple>self._entries[last])[1] - index)]
 
     cdef uint64_t durable_index(self) except? 0:
         """As ``Journal.durable_index``. Mostly all entries are durable, or all but the last one."""

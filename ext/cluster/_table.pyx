@@ -133,7 +133,7 @@ cdef class LeaseTable:
 
     def snapshot(self):
         """The whole state, in canonical bytes (I6). Cost: linear in leases and sessions."""
-        return self.freeze()()
+        return self.freeze()()[:]
 
     def freeze(self):
         """The state of this moment. Call it for its snapshot, later and on any thread, once.

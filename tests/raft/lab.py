@@ -23,7 +23,7 @@ from tenure.cluster.storage import Storage, open_storage
 from tests.lab.disk import SimDisk
 from tests.lab.loop import VirtualLoop
 from tests.lab.stepped import START_S, SteppedEnv, SteppedTimer
-from tests.raft.safety_checker import ListMachine, SafetyChecker
+from tests.raft.safety_checker import ListMachine, SafetyChecker, remember_commands
 from tests.raft.variants import WHOLE, Variant
 
 
@@ -126,14 +126,15 @@ class LabNode:
         return int(self.storage.journal[-1][1])
 
     def boot(self) -> None:
-        self.boot_key += b"+"
         """Start from what is on the drive."""
+        self.boot_key += b"+"
         world = self.world
         self.env = LabEnv(world, self.drive)
         self.env.rate = self.rate
         self.net = LabNet(world, self.name)
         env = self.env.port
         self.storage = open_storage(env, "data", world.durability, segment_bytes=world.segment_bytes)  # type: ignore[arg-type]
+        remember_commands(self.storage.journal)
         self.machine = world.machine_of(self)
         told = world.names if self.told is None else self.told
         config = RaftConfig(self.name, tuple(n for n in told if n != self.name), **self.config)

@@ -25,6 +25,22 @@ def bare(command: bytes) -> bytes:
     return command.rstrip(b".")
 
 
+def remember_commands(journal: Any) -> None:
+    """Keep the commands that a journal drops from memory, for ``whole``."""
+    unload, journal.commands = journal.unload, {}
+
+    def remembering(*args: Any) -> None:
+        journal.commands.update({index: command for command, index, _ in journal.in_memory()})
+        unload(*args)
+
+    journal.unload = remembering
+
+
+def whole(journal: Any) -> list[tuple[bytes, int, int]]:
+    loaded_from = journal.loaded_from
+    return [(command if index >= loaded_from else journal.commands[index], index, term) for command, index, term in journal[:]]
+
+
 class SafetyChecker:
     """``violations``: for each, the rule and what happened."""
 
@@ -93,6 +109,7 @@ class SafetyChecker:
                     "LeaseViolated",
                     f"{other.name} trusts its reign of term {other.raft.term} as {name} is elected in term {term}",
                 )
+        log = whole(log)
         first, last = log[0][1], log[-1][1]
         for index, (applied_term, command) in self.applied.items():
             if applied_term == OWN_ENTRY or index <= first or self.committed_in[index] >= term:
@@ -104,7 +121,7 @@ class SafetyChecker:
                 return
 
     def check_log(self, name: str, log: Any) -> None:
-        entries = log[:]
+        entries = whole(log)
         for before, (command, index, term) in itertools.pairwise(entries):
             known = self._entries.setdefault((index, term), (command, before[2]))
             if known != (command, before[2]):
@@ -115,6 +132,7 @@ class SafetyChecker:
 
     def committed_through(self, log: Any) -> int:
         """The index of the newest command in this log that is known to be committed, or 0."""
+        log = whole(log)
         first, last = log[0][1], log[-1][1]
         for index in range(last, first, -1):
             if self.applied.get(index) == (log[index - first][2], log[index - first][0]):

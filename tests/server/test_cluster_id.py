@@ -43,8 +43,8 @@ def test_followers_learn_the_cluster_id_too_and_once() -> None:
                 await asyncio.sleep(0)
             for index, command in enumerate(tuple(commands), 1):
                 follower.apply(index, 1, command)
-            newcomer.restore(leader.freeze()())
-            newcomer.restore(leader.freeze()())
+            newcomer.restore(leader.freeze()()[:])
+            newcomer.restore(leader.freeze()()[:])
             assert told == ([b"the cluster's id"],) * 3
         finally:
             for server in (leader, follower, newcomer):

@@ -51,7 +51,7 @@ def _is_whole(world: World) -> bool:
 def _backup(node: SimNode) -> Backup:
     """What ``snapshot save`` gets of this node."""
     assert node.node is not None
-    said, state = node.node.raft.status(), node.node.server.freeze()()
+    said, state = node.node.raft.status(), node.node.server.freeze()()[:]
     members = tuple(member["node_id"] for member in said["members"])
     return Backup(node.host.rng.randbytes(16), 0, node.name, said["applied_index"], said["term"], members, state)
 

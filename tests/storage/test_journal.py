@@ -54,6 +54,7 @@ class JournalMachine(RuleBasedStateMachine):
     def open(self) -> None:
         self.storage: Storage = open_storage(self.env, self.directory, "fsync", segment_bytes=1024)
         self.journal = self.storage.journal
+        self.committed = 0
 
     @rule(commands=st.lists(COMMANDS, min_size=1, max_size=4), term=st.integers(0, 1 << 32))
     def add(self, commands: list[bytes], term: int) -> None:
@@ -65,8 +66,8 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def delete_from(self, data: st.DataObject) -> None:
         pos = data.draw(st.integers(0, len(self.model)))
-        if not self.model or self.model[0][1] + pos <= self.covered + 1:
-            return  # Nothing that a snapshot covers is ever in conflict.
+        if not self.model or self.model[0][1] + pos <= max(self.covered + 1, self.committed):
+            return  # Nothing that is committed is ever in conflict.
         self.journal.deleteEntriesFrom(pos)
         del self.model[pos:]
 
@@ -113,13 +114,40 @@ class JournalMachine(RuleBasedStateMachine):
         self.open()
         assert self.journal.durable_index == (self.model[-1][1] if self.model else 0)
 
+    @precondition(lambda self: self.directory is not None and self.model)
+    @rule(data=st.data(), keep_bytes=st.sampled_from([0, 300]), synced=st.booleans())
+    def unload(self, data: st.DataObject, keep_bytes: int, synced: bool) -> None:
+        if synced:
+            self.sync()
+        self.committed = max(self.committed, data.draw(st.sampled_from(self.model[::-1]))[1])
+        self.journal.unload(self.committed, keep_bytes, b"\0")
+        assert self.journal.loaded_from <= self.committed
+        assert not synced or self.journal.loaded_bytes <= keep_bytes or self.journal.loaded_from == self.committed
+
+    @invariant()
+    def old_entries_are_on_disk(self) -> None:
+        journal = self.journal
+        old = [entry for entry in self.model if entry[1] < journal.loaded_from]
+        assert journal.in_memory() == [entry for entry in self.model if entry not in old or entry[0].startswith(b"\0")]
+        read: list[list[Entry]] = []
+        while old:
+            journal.load(old[0][1], 3, 500, lambda entries, error: read.append(entries))
+            self.settle()
+            entries = read.pop()
+            assert 1 <= len(entries) <= 3
+            assert sum(len(command) for command, _, _ in entries[:-1]) < 500
+            assert entries == old[: len(entries)]
+            del old[: len(entries)]
+
     @invariant()
     def same_list(self) -> None:
-        model, journal = self.model, self.journal
+        journal, sizes = self.journal, [len(command) for command, _, _ in self.model]
+        model = [(command if index >= journal.loaded_from else b"", index, term) for command, index, term in self.model]
         assert journal[:] == model
         assert len(journal) == len(model)
         assert journal[1:3] == model[1:3]
-        assert journal.size_bytes == sum(RECORD_BYTES + len(command) for command, _, _ in model)
+        assert journal.size_bytes == RECORD_BYTES * len(model) + sum(sizes)
+        assert journal.command_sizes(3) == sizes[:3]
         assert journal.getRaftCommitIndex() == (model[0][1] if model else 1)
         if model:
             assert journal[0] == model[0]

@@ -354,7 +354,7 @@ def test_rosters_are_restored() -> None:
     table = LeaseTable()
     table.restore(pack(state_with(GOOD)))
     assert table.snapshot() == pack(state_with(GOOD))
-    assert table.freeze()() == pack(state_with(GOOD))
+    assert table.freeze()()[:] == pack(state_with(GOOD))
     assert [row[0] for row in table.candidates(JOB, 5_000)[2]] == [b"a"]
 
 

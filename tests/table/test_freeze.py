@@ -38,17 +38,29 @@ def test_it_is_the_snapshot_of_its_moment() -> None:
     table.apply(batch([acquire(b"other-%d" % number, number + 9_000) for number in range(5_000)], 500_000_000, 1))
     assert table.snapshot() != before
     del table
-    assert frozen() == before
+    assert frozen()[:] == before
     with pytest.raises(ValueError, match="only once"):
-        frozen()
+        frozen()[:]
+
+
+@pytest.mark.parametrize("size", [1, 7, 1_000])
+def test_its_slices_come_once_and_in_order(size: int) -> None:
+    table = filled(100)
+    content = table.freeze()()
+    with pytest.raises(ValueError, match="from the beginning"):
+        content[size:]
+    assert b"".join(content[at : at + size] for at in range(0, len(content), size)) == table.snapshot()
+    for unreadable in (content, table.freeze()):
+        with pytest.raises(ValueError, match="only once"):
+            unreadable[:]
 
 
 def test_of_an_empty_table_and_while_the_index_grows() -> None:
-    assert LeaseTable().freeze()() == LeaseTable().snapshot()
+    assert LeaseTable().freeze()()[:] == LeaseTable().snapshot()
     table = filled(0)
     for number in range(400):
         table.apply(batch([acquire(b"n%d" % number, number + 1)], 1, 1))
-        assert table.freeze()() == table.snapshot()
+        assert table.freeze()()[:] == table.snapshot()
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -66,7 +78,7 @@ def test_whatever_a_random_script_does_before_it_is_called(seed: int) -> None:
         while len(waiting) > 8 or (rng.randrange(3) == 0 and waiting):
             frozen, expected = waiting.pop(rng.randrange(len(waiting)))
             if rng.randrange(8):
-                assert frozen() == expected
+                assert frozen()[:] == expected
 
 
 def test_to_freeze_a_table_does_not_cost_more_with_more_leases() -> None:
@@ -90,7 +102,7 @@ def test_writing_it_leaves_the_interpreter_to_others() -> None:
     expected = table.snapshot()
     made: list[bytes] = []
     frozen = [table.freeze() for _ in range(5)]
-    writer = threading.Thread(target=lambda: made.extend(each() for each in frozen))
+    writer = threading.Thread(target=lambda: made.extend(each()[:] for each in frozen))
     writer.start()
     turns = 0
     while writer.is_alive():
@@ -110,4 +122,4 @@ def test_releases_meanwhile_do_not_touch_it() -> None:
     before, frozen, first = table.snapshot(), table.freeze(), table.next_token - 3_000
     table.apply(batch([release(b"name-%d" % number, number + 1, first + number) for number in range(3_000)], 1_000, 1))
     assert table.lease_count == 0
-    assert frozen() == before
+    assert frozen()[:] == before

@@ -308,7 +308,7 @@ def test_a_frozen_copy_keeps_what_is_overwritten_and_deleted() -> None:
     client.all(*(delete(b"k%d" % number, number + 2_000) for number in range(50, 200)))
     del table
     client.machine = LeaseTable()
-    assert frozen() == before
+    assert frozen()[:] == before
 
 
 @pytest.mark.shows("I10")

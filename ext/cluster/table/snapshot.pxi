@@ -56,7 +56,7 @@ cdef extern from *:
 cdef const char *MAGIC = "tenure table"
 
 
-cdef struct Numbered:
+cdef packed struct Numbered:
     uint64_t number
     uint32_t ref
 
@@ -257,6 +257,9 @@ cdef struct Saving:
     uint32_t count
     size_t size
     bint no_memory
+    uint32_t rows_read
+    const uint8_t *unread # the rest of the part that is being read
+    size_t unread_size
 
 
 cdef enum:
@@ -266,6 +269,7 @@ cdef enum:
     SLOTS_AHEAD = 8
     ROWS_AHEAD = 16
     PAUSE_US = 100
+    HUGE_BYTES = 2 << 20
 
 cdef uint64_t ALL_HASHES = <uint64_t>1 << 32
 
@@ -428,22 +432,37 @@ cdef inline uint8_t *append(uint8_t *to, const void *data, size_t size) noexcept
     return to + size
 
 
-cdef void put_together(Saving *s, uint8_t *to) noexcept nogil:
+cdef void next_part(Saving *s) noexcept nogil:
+    """Go on with the next row by token, or with what follows the rows."""
     cdef const uint8_t *row
-    cdef uint32_t i
-    to = append(to, s.before.data, s.before.size)
-    for i in range(s.count):
-        if i + ROWS_AHEAD < s.count:
-            prefetch(block(&s.rows, s.order[i + ROWS_AHEAD].ref))
-        row = <const uint8_t *>block(&s.rows, s.order[i].ref)
-        to = append(to, row + sizeof(uint32_t), (<const uint32_t *>row)[0])
-    append(to, s.after.data, s.after.size)
+    if s.rows_read == s.count:
+        s.unread, s.unread_size = s.after.data, s.after.size
+        return
+    if s.rows_read + ROWS_AHEAD < s.count:
+        row = <const uint8_t *>block(&s.rows, s.order[s.rows_read + ROWS_AHEAD].ref)
+        prefetch(row)
+        prefetch(row + 64)
+    row = <const uint8_t *>block(&s.rows, s.order[s.rows_read].ref)
+    s.unread, s.unread_size = row + sizeof(uint32_t), (<const uint32_t *>row)[0]
+    s.rows_read += 1
+
+
+cdef void read_on(Saving *s, uint8_t *to, size_t size) noexcept nogil:
+    """Copy the next bytes of the snapshot, which has so many left."""
+    while size > s.unread_size:
+        to = append(to, s.unread, s.unread_size)
+        size -= s.unread_size
+        next_part(s)
+    append(to, s.unread, size)
+    s.unread += size
+    s.unread_size -= size
 
 
 cdef bytes large_bytes(size_t size):
     """New bytes, to be filled. To free 100 MB in ordinary pages takes 12 ms, under the interpreter's lock."""
     cdef bytes data = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
-    use_huge_pages(PyBytes_AS_STRING(data), size)
+    if size >= HUGE_BYTES:
+        use_huge_pages(PyBytes_AS_STRING(data), size)
     return data
 
 
@@ -472,9 +491,12 @@ cdef class FrozenTable:
 
     cdef Saving saving
     cdef LeaseTable table   # keeps it alive
+    cdef Py_ssize_t size
+    cdef Py_ssize_t position  # of the next byte; -1: it cannot be read now
 
     def __cinit__(self):
         memset(&self.saving, 0, sizeof(Saving))
+        self.position = -1
 
     def __dealloc__(self):
         drop_saving(&self.saving)
@@ -483,13 +505,12 @@ cdef class FrozenTable:
         raise TypeError("a FrozenTable is not pickled or copied: call it for its bytes")
 
     def __call__(self):
-        """The snapshot of the moment of ``freeze``. Raises MemoryError, and ValueError the second time.
+        """The snapshot of the moment of ``freeze``, as a ``ports.Content``. Raises MemoryError, and ValueError the second time.
 
         It reads the table in slices, under the interpreter's lock, which the table's own thread gets in between. The rest needs no lock.
         """
         cdef Saving *s = &self.saving
-        cdef uint8_t *to
-        if s.order == NULL:
+        if s.order == NULL or self.size:
             raise ValueError("a frozen table gives its snapshot only once")
         while s.link != NULL:
             write_slice(&self.table.table, s, LEASES_PER_SLICE)
@@ -504,9 +525,25 @@ cdef class FrozenTable:
             raise MemoryError("no memory for a snapshot; the table is unchanged")
         if s.count != s.lease_count:
             raise AssertionError(f"a snapshot of {s.lease_count} leases has {s.count}")
-        snapshot = large_bytes(s.before.size + s.size + s.after.size)
-        to = <uint8_t *>PyBytes_AS_STRING(snapshot)
+        s.unread, s.unread_size = s.before.data, s.before.size
+        self.size, self.position = s.before.size + s.size + s.after.size, 0
+        return self
+
+    def __len__(self):
+        return self.size
+
+    def __getitem__(self, slice part not None):
+        """The next bytes of the snapshot. The last ones free its memory. Raises ValueError for any others."""
+        cdef Py_ssize_t start, stop
+        start, stop, step = part.indices(self.size)
+        if start != self.position or stop < start or step != 1:
+            raise ValueError("a frozen table gives its snapshot only once, from the beginning to the end")
+        data = large_bytes(stop - start)
+        cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(data)
+        self.position = -1
         with nogil:
-            put_together(s, to)
-            drop_saving(s)
-        return snapshot
+            read_on(&self.saving, to, stop - start)
+            if stop == self.size:
+                drop_saving(&self.saving)
+        self.position = stop
+        return data
