@@ -231,6 +231,9 @@ class StateMachine(Protocol):
     def freeze(self) -> Callable[[], Content]:
         """Return a function that encodes the current state. Call it once, on any thread, while this goes on applying."""
 
+    def estimated_bytes(self) -> int:
+        """Return about how large a snapshot would be now, or less."""
+
     def restore(self, state: bytes) -> None:
         """Replace the state. Raises ValueError if the bytes are not a state."""
 

@@ -237,8 +237,10 @@ class Compaction:
             self._journal.unload(self._log.applied_index, int(self._loaded_max * 0.9), MEMBERS_PREFIX)
         if self._journal.size_bytes < self._compact_at or self._saving or self._log.installing or self._runtime.stopped:
             return
+        # A snapshot of a state that has grown as fast as the log would save nothing.
+        self._compact_at = max(self._compact_at, SNAPSHOTS_OF_LOG * self._runtime.machine.estimated_bytes())
         # A node that has not joined does not know the members that a snapshot must name.
-        if self._members.joined:
+        if self._journal.size_bytes >= self._compact_at and self._members.joined:
             self.compact()
 
     def compact(self) -> None:

@@ -28,6 +28,8 @@ from tenure.cluster.server.watch_handler import WatchHandler
 
 logger = logging.getLogger(__name__)
 
+# With a short name and no metadata.
+LEASE_SNAPSHOT_BYTES: Final = 80
 SWEEP_INTERVAL_S = 1.0
 # If one sweep could not take all that has expired.
 SWEEP_AGAIN_S = 0.02
@@ -120,6 +122,9 @@ class Server(ServerContext):
 
     def freeze(self) -> Callable[[], Content]:
         return self.table.freeze()
+
+    def estimated_bytes(self) -> int:
+        return self.table.lease_count * LEASE_SNAPSHOT_BYTES
 
     def restore(self, state: bytes) -> None:
         self.table.restore(state)

@@ -189,6 +189,9 @@ class ListMachine:
         self._last = index
         self._checker.was_applied(self._name, index, term, command)
 
+    def estimated_bytes(self) -> int:
+        return 0
+
     def freeze(self) -> Callable[[], bytes]:
         state = pack(self.commands)
         return lambda: state

@@ -82,3 +82,15 @@ def test_a_long_log_is_shortened_in_slices_and_is_whole_after_each(monkeypatch: 
     w.compact("A")
     tail = [len(command) for command, _, _ in w["A"].storage.journal[1:]]
     assert sum(tail[1:]) < 9 <= sum(tail), "all that the snapshot covers is gone in the end, but for the tail"
+
+
+def test_no_snapshot_is_taken_before_the_log_is_twice_as_large() -> None:
+    w = World(compact_bytes=500, tail_bytes=0)
+    w.form("A")
+    w["A"].machine.estimated_bytes = lambda: 1_000  # type: ignore[method-assign]
+    longest = 0
+    for number in range(60):
+        w.propose("A", f"x{number}")
+        longest = max(longest, w["A"].storage.journal.size_bytes)
+        w.beat("A", "BC")
+    assert 2_000 <= longest < 2_100

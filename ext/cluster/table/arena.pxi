@@ -7,9 +7,9 @@
 
 cdef enum:
     UNIT_BYTES = 8
-    CHUNK_BITS = 17
-    CHUNK_UNITS = 1 << CHUNK_BITS  # 1 MiB
-    CHUNKS_MAX = 1 << 14           # 16 GiB: a reference has 31 bits, the heap uses the last one
+    CHUNK_BITS = 18
+    CHUNK_UNITS = 1 << CHUNK_BITS  # 2 MiB, one huge page
+    CHUNKS_MAX = 1 << 13           # 16 GiB: a reference has 31 bits, the heap uses the last one
     BLOCK_UNITS_MAX = METADATA_MAX_BYTES // UNIT_BYTES
     UNITS_EXACT = 16               # a lease with a name of 64 bytes: most are not larger
 
@@ -17,16 +17,26 @@ cdef enum:
 cdef extern from *:
     """
     #include <sys/mman.h>
-    #ifndef MAP_POPULATE
-    #define MAP_POPULATE 0
+    static void use_huge_pages(void *at, size_t size) {
+    #ifdef MADV_HUGEPAGE
+        uintptr_t start = ((uintptr_t)at + 4095) & ~(uintptr_t)4095;
+        uintptr_t end = ((uintptr_t)at + size) & ~(uintptr_t)4095;
+        if (start < end)
+            madvise((void *)start, end - start, MADV_HUGEPAGE);
     #endif
-    /* Not malloc, which would keep the chunks of every snapshot. To get all pages at once saves a fault for each. */
-    static uint8_t *map_chunk(size_t size, int at_once) {
-        void *at = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON | (at_once ? MAP_POPULATE : 0), -1, 0);
-        return at == MAP_FAILED ? NULL : at;
+    }
+    /* Not malloc, which would keep the chunks of every snapshot. */
+    static uint8_t *map_chunk(size_t size, int huge) {
+        void *at = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+        if (at == MAP_FAILED)
+            return NULL;
+        if (huge)
+            use_huge_pages(at, size);
+        return at;
     }
     """
-    uint8_t *map_chunk(size_t size, bint at_once) noexcept nogil
+    void use_huge_pages(void *at, size_t size) noexcept nogil
+    uint8_t *map_chunk(size_t size, bint huge) noexcept nogil
     int munmap(void *at, size_t size) noexcept nogil
 
 

@@ -39,20 +39,6 @@ cdef enum:
 cdef extern from "unistd.h" nogil:
     int usleep(unsigned int us)
 
-cdef extern from *:
-    """
-    #include <sys/mman.h>
-    static void use_huge_pages(void *at, size_t size) {
-    #ifdef MADV_HUGEPAGE
-        uintptr_t start = ((uintptr_t)at + 4095) & ~(uintptr_t)4095;
-        uintptr_t end = ((uintptr_t)at + size) & ~(uintptr_t)4095;
-        if (start < end)
-            madvise((void *)start, end - start, MADV_HUGEPAGE);
-    #endif
-    }
-    """
-    void use_huge_pages(void *at, size_t size) noexcept nogil
-
 cdef const char *MAGIC = "tenure table"
 
 
@@ -266,7 +252,7 @@ cdef enum:
     BIT_UNITS_BITS = 3     # a lease takes more than 8 units, so each has a bit of its own
     SLOTS_PER_STEP = 32
     LEASES_PER_SLICE = 2048
-    SLOTS_AHEAD = 8
+    SLOTS_AHEAD = 16
     ROWS_AHEAD = 16
     PAUSE_US = 100
     HUGE_BYTES = 2 << 20
@@ -395,6 +381,7 @@ cdef void write_names(const Table *t, Saving *s, const Slots *slots, uint64_t en
     while least or slots.at[i].ref:
         ref = slots.at[(i + SLOTS_AHEAD) & slots.mask].ref
         if ref:
+            prefetch(s.written + (ref >> (BIT_UNITS_BITS + 3)))
             prefetch(block(&t.arena, ref))
             prefetch(<const uint8_t *>block(&t.arena, ref) + 64)
         ref = slots.at[i].ref if s.reached <= slots.at[i].hash < end else 0
