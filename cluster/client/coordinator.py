@@ -410,19 +410,24 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         if arguments.flag(same_max_leaders, "same_max_leaders"):
             _check_limit(name, max_leaders, await self._ask(operations.limits(name), timeout))
         request = AcquireRequest(client.sessions, spec, client.timeout(timeout))
-        leases = await client.run_async(request)
-        if same_max_leaders:
-            try:
+        try:
+            leases = await client.run_async(request)
+            if same_max_leaders:
                 _check_limit(name, max_leaders, await self._ask(operations.limits(name), timeout))
-            except BaseException:
-                client.dispatcher.post(request.give_up)
-                raise
-        return None if leases is None else AsyncLease(client, leases[0])
+            return None if leases is None else AsyncLease(client, leases[0])
+        except BaseException:
+            client.dispatcher.post(request.give_up)
+            raise
 
     async def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> AsyncLease:
         """See ``Coordinator.resume``."""
         client = self._client
-        return AsyncLease(client, await client.run_async(_resumption(client, text, timeout)))
+        request = _resumption(client, text, timeout)
+        try:
+            return AsyncLease(client, await client.run_async(request))
+        except BaseException:
+            client.dispatcher.post(request.give_up)
+            raise
 
     async def acquire_all(
         self,
@@ -443,8 +448,13 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, client.node_id
         )
         client.check_open("acquire")
-        leases = await client.run_async(AcquireRequest(client.sessions, spec, client.timeout(timeout), many=True))
-        return None if leases is None else AsyncLeaseSet(AsyncLease(client, lease) for lease in leases)
+        request = AcquireRequest(client.sessions, spec, client.timeout(timeout), many=True)
+        try:
+            leases = await client.run_async(request)
+            return None if leases is None else AsyncLeaseSet(AsyncLease(client, lease) for lease in leases)
+        except BaseException:
+            client.dispatcher.post(request.give_up)
+            raise
 
     state = awaited(Coordinator.state)
     group_state = awaited(Coordinator.group_state)

@@ -190,6 +190,18 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
     assert at > 50
 
 
+@pytest.mark.parametrize("verb", ["acquire", "acquire_all", "resume"])
+def test_an_interrupt_of_a_task_right_after_its_grant_leaves_no_lease(verb: str) -> None:
+    with tenure.local() as coordinator:
+        what: object = ["job"] if verb == "acquire_all" else "job"
+        if verb == "resume":
+            lease = coordinator.acquire("job")
+            assert lease is not None
+            what = lease.export()
+        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, verb)(what)), (f"{CLIENT}/lease.py",))
+        eventually(functools.partial(is_free, coordinator), what="the name is free")
+
+
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, new_loop])
 def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
     """``asyncio.run`` starts its loop again, and waits for the tasks that it cancels."""
