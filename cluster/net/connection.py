@@ -133,7 +133,7 @@ class SharedConnection(Receiver):
     def __init__(self, env: Env, hello: Hello, plain: SocketConnection) -> None:
         super().__init__(env, hello)
         self._env = env
-        self._socket = SharedSocket(plain.transport.get_extra_info("socket").fileno())
+        self._socket = SharedSocket(plain.plain_socket.fileno())
         release_after_fork(self)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.poller, self._readable)
@@ -208,10 +208,9 @@ class SharedConnection(Receiver):
 
 
 def shared(env: Env, hello: Hello, plain: SocketConnection) -> Connection:
-    """Return a connection that callers' threads may use by themselves. Where the system cannot do that, it is ``plain`` itself."""
-    transport = plain.transport
+    """Return a connection that callers' threads may use by themselves. With TLS, and on some systems, it is ``plain`` itself."""
     try:
-        return plain if transport.is_closing() or transport.get_extra_info("socket") is None else SharedConnection(env, hello, plain)
+        return plain if plain.transport.is_closing() or plain.plain_socket is None else SharedConnection(env, hello, plain)
     except OSError:
         return plain
 
@@ -328,7 +327,7 @@ async def open_client(
             raise OSError(f"{address}: the name cannot be resolved: {error}") from None
         raise
     assert handshake.welcome is not None
-    return connection if pending.protocol is not pending else shared(env, hello, connection), handshake.welcome
+    return shared(env, hello, connection), handshake.welcome
 
 
 def _failure(address: Address, pending: HandshakeStream, refused: Refused | None) -> CoordinationError | OSError:

@@ -242,6 +242,9 @@ class TlsLayer(asyncio.Protocol):
         size: int = self._raw.get_write_buffer_size()
         return size + sum(map(len, self._kept))
 
+    def get_extra_info(self, name: str) -> None:
+        """Show no socket: nothing may be written past TLS."""
+
     def is_closing(self) -> bool:
         closing: bool = self._raw.is_closing()
         return closing

@@ -49,6 +49,7 @@ class Stream(asyncio.Protocol):
 
     Attributes:
         heard_at: ``env.clock()`` at the last received data.
+        plain_socket: the transport's socket, unless TLS is in between.
         reason: why it was closed; None while it is open. Nothing is delivered or written once it is set.
     """
 
@@ -63,6 +64,7 @@ class Stream(asyncio.Protocol):
     def attach(self, transport: Any) -> None:
         """Become the protocol of this socket."""
         self.transport = transport
+        self.plain_socket = transport.get_extra_info("socket")
         # The transport calls pause_writing when more than this is queued.
         self.transport.set_write_buffer_limits(high=self._buffer_max)
 

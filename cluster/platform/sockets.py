@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 def set_options(sock: Any) -> None:
     """Send small frames at once, and probe for machines that are gone. Unix sockets need neither."""
-    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
+    if sock is None or sock.fileno() < 0 or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     # Linux names the idle time TCP_KEEPIDLE, macOS TCP_KEEPALIVE.
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"

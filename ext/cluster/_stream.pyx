@@ -7,17 +7,46 @@ from libc.string cimport memcpy
 
 from cluster._cursor cimport load_u32
 
+cdef extern from "sys/socket.h":
+    Py_ssize_t send(int fd, const char *data, size_t size, int flags)
+    int MSG_DONTWAIT
+
 cdef enum:
     PREFIX = 4
 
 
 cdef class Traffic:
-    """The attributes of ``Stream`` that every read and write needs."""
+    """The attributes of ``Stream`` that every read and write needs. Nobody else may write to the transport."""
 
     cdef public object transport
     cdef public object reason
     cdef public double heard_at
+    cdef public object plain_socket
     cdef object _clock
+    cdef Py_ssize_t _waiting    # bytes that the transport kept at the last write; -1: not known
+
+    def __cinit__(self):
+        self._waiting = -1
+
+    cdef bint _write(self, bytes data) except -1:
+        """Returns whether the connection is still open. The transport gets only what the socket does not take at once."""
+        cdef Py_ssize_t sent = 0
+        if self.reason is not None:
+            return False
+        if self._waiting == 0 and self.plain_socket is not None:
+            # Asked each time: it is -1 once the transport has closed it, and its old number may be another client's.
+            sent = send(self.plain_socket.fileno(), data, len(data), MSG_DONTWAIT)
+            if sent == len(data):
+                return True
+        # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
+        self._waiting = -1
+        if self.transport.is_closing():
+            return False
+        self.transport.write(data[sent:] if sent > 0 else data)
+        if self.reason is not None:
+            return False
+        self._waiting = self.transport.get_write_buffer_size()
+        return True
 
 
 cdef class ClientTraffic(Traffic):
@@ -33,18 +62,10 @@ cdef class ClientTraffic(Traffic):
         self._budget = budget
         self._small_bytes = small_bytes
 
-    def write(self, data):
-        cdef Py_ssize_t size
-        transport = self.transport
-        # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
-        if self.reason is not None or transport.is_closing():
-            return
-        transport.write(data)
-        if self._budget is not None and self.reason is None:
-            size = transport.get_write_buffer_size()
-            if size > self._small_bytes or self._noted:
-                self._noted = size > self._small_bytes
-                self._budget.note(self, size)
+    def write(self, bytes data not None):
+        if self._write(data) and self._budget is not None and (self._waiting > self._small_bytes or self._noted):
+            self._noted = self._waiting > self._small_bytes
+            self._budget.note(self, self._waiting)
 
     def data_received(self, data):
         if self.reason is None:
@@ -70,10 +91,7 @@ cdef class PeerTraffic(Traffic):
 
     cpdef bint write(self, frames) except -1:
         """Queue whole frames. Returns False if the connection is closed, also if this has filled its buffer and closed it."""
-        if self.reason is not None or self.transport.is_closing():
-            return False
-        self.transport.write(frames)
-        return self.reason is None
+        return self._write(frames)
 
     def data_received(self, bytes data not None):
         cdef const char *at = PyBytes_AS_STRING(data)

@@ -258,3 +258,31 @@ def test_many_replies_to_a_client_that_has_gone_log_nothing(plain: bool, caplog:
 
     run(work, plain=plain)
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
+
+
+@pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
+def test_no_write_overtakes_what_the_socket_has_not_taken_yet(plain: bool) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        connection, data, _ = await opened(env, node.address)
+        theirs, written = node.clients[0], list[bytes]()
+
+        def write(size: int) -> None:
+            written.append(env.entropy(size))
+            theirs.write(written[-1])
+
+        def read(piece: bytes) -> None:
+            data.append(piece)
+            # The socket has room again, and its transport does not know yet.
+            if theirs.unsent():
+                write(10)
+
+        connection.on_data = read
+        while theirs.unsent() < 1 << 20:
+            write(100_003)
+        await until(lambda: sum(map(len, data)) >= sum(map(len, written)), "read")
+        assert hash(b"".join(data)) == hash(b"".join(written))
+        connection.close()
+        await node.stop()
+
+    run(work, plain=plain)

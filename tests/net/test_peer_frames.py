@@ -27,6 +27,9 @@ class Transport:
         self.written: list[bytes] = []
         self.aborted = False
 
+    def get_extra_info(self, name: str) -> None:
+        """It has no socket."""
+
     def set_write_buffer_limits(self, high: int) -> None:
         self.high = high
 
