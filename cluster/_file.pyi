@@ -1,12 +1,16 @@
 from collections.abc import Callable
 from typing import Any
 
+from typing_extensions import disjoint_base
+
+@disjoint_base
 class WritableFile:
     _fd: int
     def __init__(self, fd: int) -> None: ...
     def pwrite(self, data: bytes, offset: int) -> None: ...
     def datasync(self) -> None: ...
 
+@disjoint_base
 class SyncedWrites:
     finished: int
     def write(self, file: Any, data: bytes, offset: int, done: Callable[[BaseException | None], None]) -> None: ...

@@ -9,6 +9,7 @@ import itertools
 import logging
 from typing import Any, Final
 
+from tenure.cluster._peer import ElectionsFields
 from tenure.cluster.platform.ports import Hello, boot_of
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.members import Members
@@ -25,7 +26,7 @@ FIRST_TURN: Final = 0.02
 """The first waits for this part, since the others may have heard the leader a moment later."""
 
 
-class Elections:
+class Elections(ElectionsFields):
     """This node's view of the raft leader, its own elections, and its votes.
 
     Attributes:

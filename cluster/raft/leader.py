@@ -8,6 +8,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from tenure.cluster._peer import ReplicationFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.limits import CLOCK_DRIFT
 from tenure.cluster.raft import messages as m
@@ -29,7 +30,7 @@ FIRST_ENTRY = b"\x01"
 """A new leader's first entry. Committing it commits everything before it."""
 
 
-class Replication:
+class Replication(ReplicationFields):
     """Sends each entry when it is proposed, in one encoding, to every follower that has all entries before it.
 
     ``Peer.next`` is optimistic: what was sent counts as received until a refusal or a new connection shows otherwise.

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from tenure.cluster._peer import MembersFields
 from tenure.cluster.errors import UsageError
 from tenure.cluster.raft.formats import MemberList, decode_member_list, is_member_list
 from tenure.cluster.raft.progress import Peer
@@ -23,7 +24,7 @@ LEAVING: Final = "leaving"
 GUEST: Final = "guest"
 
 
-class Members:
+class Members(MembersFields):
     """Who counts, and which peers there are.
 
     Attributes:

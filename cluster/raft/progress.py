@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
+from tenure.cluster._peer import PeerFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.limits import NODE_WEIGHT_MAX
 from tenure.cluster.raft.pysyncobj_engine import Member
@@ -38,7 +39,7 @@ class Transfer:
     had: int = 0
 
 
-class Peer:
+class Peer(PeerFields):
     """Another member, or a node that joins or leaves.
 
     Attributes:
@@ -60,25 +61,7 @@ class Peer:
         admission: the index that it must reach to become a member; 0 if none was set on this connection in this term.
     """
 
-    __slots__ = (
-        "admission",
-        "answered",
-        "connected",
-        "connected_at",
-        "had",
-        "hello",
-        "id",
-        "in_flight",
-        "loading",
-        "match",
-        "next",
-        "node",
-        "open",
-        "restarted",
-        "sent_at",
-        "transfer",
-        "voter",
-    )
+    __slots__ = ("admission", "had", "hello", "loading", "restarted")
 
     def __init__(self, peer_id: str) -> None:
         self.id = peer_id

@@ -21,6 +21,7 @@ import pysyncobj.syncobj as _module  # type: ignore[import-untyped]
 from pysyncobj.config import SyncObjConf  # type: ignore[import-untyped]
 from pysyncobj.version import VERSION as _installed  # type: ignore[import-untyped]
 
+from tenure.cluster._peer import EngineFields
 from tenure.cluster.raft import messages as m
 
 logger = logging.getLogger(__name__)
@@ -167,7 +168,7 @@ class _NoPoller:
         """Return at once."""
 
 
-class PysyncobjEngine(_module.SyncObj):  # type: ignore[misc]
+class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
     """Terms, votes and the count of votes.
 
     Attributes:
@@ -177,8 +178,6 @@ class PysyncobjEngine(_module.SyncObj):  # type: ignore[misc]
         voters: the other members, whose votes count.
         won: the last election was won, and this node does not lead yet.
     """
-
-    __slots__ = tuple(STATE)
 
     role: int
     term: int

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from tenure.cluster._peer import RaftLogFields
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.raft.config import APPLY_SLICE_BYTES
 from tenure.cluster.raft.formats import RESERVED
@@ -13,7 +14,7 @@ from tenure.cluster.raft.runtime import Runtime
 logger = logging.getLogger(__name__)
 
 
-class RaftLog:
+class RaftLog(RaftLogFields):
     """``commit_index`` and ``applied_index`` only grow. Entries are applied once, in order, and only when they are committed.
 
     Attributes:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
+from tenure.cluster._peer import RuntimeFields
 from tenure.cluster.platform.ports import Env, Handle, PeerNetwork, StateMachine
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.storage import Storage
@@ -15,7 +16,7 @@ logger = logging.getLogger(__name__)
 DISK_FAILED: Final = "the disk of this node failed: {}"
 
 
-class Runtime:
+class Runtime(RuntimeFields):
     """``stopped`` ends all activity. The node sets the three callbacks; the parts call them."""
 
     def __init__(self, env: Env, config: RaftConfig, storage: Storage, machine: StateMachine, net: PeerNetwork) -> None:

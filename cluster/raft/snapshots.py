@@ -11,6 +11,7 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Final
 
+from tenure.cluster._peer import CompactionFields
 from tenure.cluster.platform.ports import Content
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import PIECE_BYTES, PIECES_IN_FLIGHT_MAX, SNAPSHOT_MAX_BYTES
@@ -207,7 +208,7 @@ class SnapshotSender:
             peer.transfer = None
 
 
-class Compaction:
+class Compaction(CompactionFields):
     """Saves a snapshot when the log has grown enough, then deletes what it covers, except for a tail.
 
     The tail spares followers that are slightly behind a whole snapshot.

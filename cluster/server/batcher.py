@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from tenure.cluster._wire import Batch, RequestQueue
+from tenure.cluster._wire import Batch, BatcherFields, RequestQueue
 from tenure.cluster.platform.ports import Env, ReplicatedLog
 from tenure.cluster.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_OPS, REQUESTS_QUEUED_MAX
 
@@ -35,7 +35,7 @@ def header_of(batch: bytes) -> tuple[int, int, int]:
     return fields[0], fields[4], fields[5]
 
 
-class Batcher:
+class Batcher(BatcherFields):
     """Collects operations, stamps and proposes them as a batch, and hands out the replies.
 
     Attributes:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tenure.cluster._wire import ClusterClockFields
 
-class ClusterClock:
+
+class ClusterClock(ClusterClockFields):
     """Stamps batches while this node is the raft leader.
 
     After its own epoch entry a leader stamps with ``T_B + (now - a)``. ``B`` is the last accepted batch before that entry, and ``a`` is

@@ -13,7 +13,7 @@ from itertools import count
 from types import MethodType
 from typing import Final
 
-from tenure.cluster._wire import FrameReader, WireError
+from tenure.cluster._wire import ClientConnectionFields, FrameReader, WireError
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.platform.ports import Connection, Env
 from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, FRAME_MAX_BYTES, INPUT_BUFFER_MAX_BYTES
@@ -72,7 +72,7 @@ class FairQueue:
                 return
 
 
-class ClientConnection:
+class ClientConnection(ClientConnectionFields):
     """One client.
 
     Attributes:

@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from typing import Any, Final, NamedTuple
 
+from tenure.cluster._wire import EventHistoryFields
 from tenure.cluster.protocol.codes import Event
 from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES, EVENTS_PAGE_MAX
 from tenure.cluster.server.replies import events_of
@@ -55,7 +56,7 @@ class Page(NamedTuple):
     rows: list[list[Any]]
 
 
-class EventHistory:
+class EventHistory(EventHistoryFields):
     """Events by number; the oldest are dropped first.
 
     Attributes:

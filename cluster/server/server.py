@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.cluster._table import LEVEL
-from tenure.cluster._wire import OrdinaryBatches
+from tenure.cluster._wire import OrdinaryBatches, ServerFields
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
@@ -40,7 +40,7 @@ _EPOCH = pack([int(Op.EPOCH)])
 _STOPPED_SERVING = (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.CLOSING, Status.UNSURE)
 
 
-class Server(ServerContext):
+class Server(ServerFields, ServerContext):
     """See ``ports.StateMachine``. ``bind`` gives it its log before anything is applied."""
 
     def __init__(self, env: Env, *, new_cluster_id: Callable[[], bytes], peers_wall_s: Callable[[], float]) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import Final, overload
 
+from tenure.cluster._peer import JournalFields
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.journal_format import Entry
 from tenure.cluster.storage.meta import Meta
@@ -57,7 +58,7 @@ def _unheard(error: BaseException) -> None:
     logger.critical("journal.error_unheard error=%s", error)
 
 
-class Journal:
+class Journal(JournalFields):
     """The live entries ``(command, index, term)``, contiguous by index, and their copy on disk.
 
     Positions (``pos``) count from the first live entry. A change is durable when a later ``sync`` has called back.

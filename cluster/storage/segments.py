@@ -23,6 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from tenure.cluster._peer import SegmentFields, SegmentLogFields
 from tenure.cluster.platform.ports import Disk, Env, File
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.damage import StorageDamaged
@@ -41,10 +42,10 @@ NEW: Final = ".new"
 logger = logging.getLogger(__name__)
 
 
-class _Open:
+class _Open(SegmentFields):
     """A segment in use. ``begun``: its file contains the header."""
 
-    __slots__ = ("begun", "file", "header", "name", "removed", "used")
+    __slots__ = ("name", "removed")
 
     def __init__(self, header: Header, used: int, file: File | None) -> None:
         self.header = header
@@ -72,7 +73,7 @@ def segment_name(number: int) -> str:
     return f"{PREFIX}{number:016x}"
 
 
-class SegmentLog:
+class SegmentLog(SegmentLogFields):
     """The stream of records on disk. Call all methods on the loop's thread.
 
     Attributes:

@@ -18,20 +18,20 @@ cdef class OrdinaryPath:
         command_max, in_flight_max: limits of ``cluster/raft/config.py``.
     """
 
-    cdef object _runtime
-    cdef object _engine
-    cdef object _log
-    cdef object _members
+    cdef RuntimeFields _runtime
+    cdef EngineFields _engine
+    cdef RaftLogFields _log
+    cdef MembersFields _members
     cdef object _stamps
     cdef object _filter
-    cdef object _elections
+    cdef ElectionsFields _elections
     cdef object _follower
-    cdef object _leader
+    cdef ReplicationFields _leader
     cdef object _transfer
     cdef object _changes
     cdef object _receiver
-    cdef object _compaction
-    cdef object _journal
+    cdef CompactionFields _compaction
+    cdef JournalFields _journal
     cdef OrdinaryJournal _disk
     cdef object _clock
     cdef object _send
@@ -81,8 +81,9 @@ cdef class OrdinaryPath:
             self._stamps.last = now
         term = self._engine.term
         cdef bytes frame = append_frame(term, now, prev, last[2], self._log.commit_index, ((term, command),))
-        for peer in <tuple>self._members.followers:
-            if <uint64_t>peer.next == index and peer.open and len(peer.in_flight) < self._in_flight_max:
+        cdef PeerFields peer
+        for peer in self._members.followers:
+            if peer.next == index and peer.open and len(peer.in_flight) < self._in_flight_max:
                 peer.next = index + 1
                 peer.in_flight.append(index)
                 peer.sent_at = now
@@ -123,7 +124,7 @@ cdef class OrdinaryPath:
         cdef bint done = False
         c.at = <const uint8_t *>PyBytes_AS_STRING(payload)
         c.end = c.at + PyBytes_GET_SIZE(payload)
-        peer = self._peers.get(peer_id)
+        cdef PeerFields peer = self._peers.get(peer_id)
         if left(&c) > 2 and peer is not None and peer.connected and not self._runtime.stopped:
             c.at += 2
             try:
@@ -137,7 +138,7 @@ cdef class OrdinaryPath:
         if not done:
             self._otherwise(peer_id, payload)
 
-    cdef bint _on_append(self, object peer, Cursor *c) except -1:
+    cdef bint _on_append(self, PeerFields peer, Cursor *c) except -1:
         """One entry that follows the last one, from the leader that this node follows."""
         cdef uint64_t term
         cdef uint64_t prev
@@ -159,7 +160,7 @@ cdef class OrdinaryPath:
         cdef tuple last = <tuple>self._entries[len(self._entries) - 1]
         engine = self._engine
         log = self._log
-        if (term != <uint64_t>engine.term or engine.leader is not peer.node or prev != <uint64_t>last[1] or prev_term != <uint64_t>last[2]
+        if (term != engine.term or engine.leader is not peer.node or prev != <uint64_t>last[1] or prev_term != <uint64_t>last[2]
                 or log.installing or not log.abreast or not self._members.joined):
             return False
         cdef tuple newest = <tuple>self._filter._newest
@@ -169,17 +170,17 @@ cdef class OrdinaryPath:
         self._filter._newest = stamp
         cdef double now = self._clock()
         self._elections.heard_at = now
-        engine.election_deadline = now + <double>self._elections.timeout_s
+        engine.election_deadline = now + self._elections.timeout_s
         cdef uint64_t index = prev + 1
         self._keep(peer, term, sent, command, index, entry_term)
         if commit > index:
             commit = index
-        if commit > <uint64_t>log.commit_index:
+        if commit > log.commit_index:
             log.commit_index = commit
             self._apply(commit)
         return True
 
-    cdef bint _on_ack(self, object peer, Cursor *c) except -1:
+    cdef bint _on_ack(self, PeerFields peer, Cursor *c) except -1:
         """A voter has everything up to an entry that it had not acknowledged before."""
         cdef uint64_t term
         cdef uint64_t index
@@ -190,25 +191,25 @@ cdef class OrdinaryPath:
         if sent is None or not read_uint(c, &index) or left(c) != 2 or c.at[0] != 0xc3 or c.at[1] != 0xc3:
             return False
         leader = self._leader
-        if (self._engine.role != LEADER or term != <uint64_t>self._engine.term or not peer.voter or peer.transfer is not None
-                or sent < leader.leading_since or sent < peer.connected_at
-                or index <= <uint64_t>peer.match or index >= <uint64_t>peer.next):
+        if (self._engine.role != LEADER or term != self._engine.term or not peer.voter or peer.transfer is not None
+                or <double>sent < leader.leading_since or <double>sent < peer.connected_at
+                or index <= peer.match or index >= peer.next):
             return False
-        if sent > peer.answered:
+        if <double>sent > peer.answered:
             peer.answered = sent
         peer.match = index
         in_flight = peer.in_flight
         while in_flight and <uint64_t>in_flight[0] <= index:
             in_flight.popleft()
-        if index > <uint64_t>self._log.commit_index:
+        if index > self._log.commit_index:
             self._commit()
-        if peer.open and <uint64_t>peer.next <= <uint64_t>(<tuple>self._entries[len(self._entries) - 1])[1]:
+        if peer.open and peer.next <= <uint64_t>(<tuple>self._entries[len(self._entries) - 1])[1]:
             leader.replicate(peer)
         if self._transfer._target is not None or self._changes.current is not None:
             leader.on_answer(peer)
         return True
 
-    cdef int _keep(self, object peer, uint64_t term, object sent, bytes command, uint64_t index, uint64_t entry_term) except -1:
+    cdef int _keep(self, PeerFields peer, uint64_t term, object sent, bytes command, uint64_t index, uint64_t entry_term) except -1:
         """As ``Journal.add`` and ``FollowerLog.acknowledge``."""
         try:
             added = self._disk.add(command, index, entry_term)
@@ -224,7 +225,7 @@ cdef class OrdinaryPath:
             self._send(peer.id, ack_frame(term, sent, index, True, True))
         return 0
 
-    def _acknowledge(self, peer, term, sent, index, connected_at):
+    def _acknowledge(self, PeerFields peer not None, uint64_t term, sent, index, double connected_at):
         """What ``FollowerLog.acknowledge`` does after a sync, on a node that has joined."""
         engine = self._engine
         if term == engine.term and engine.leader is peer.node and connected_at == peer.connected_at and not self._runtime.stopped:
@@ -236,7 +237,8 @@ cdef class OrdinaryPath:
     cdef int _commit(self) except -1:
         """As ``Replication._commit``."""
         cdef list held = [self._disk.durable_index()]
-        for peer in <tuple>self._members.voters:
+        cdef PeerFields peer
+        for peer in self._members.voters:
             if peer.voter:
                 held.append(peer.match)
         cdef Py_ssize_t majority = self._members.majority
@@ -245,7 +247,7 @@ cdef class OrdinaryPath:
         held.sort(reverse=True)
         cdef uint64_t index = held[majority - 1]
         log = self._log
-        if index > <uint64_t>log.commit_index and self._disk.entry(index)[2] == self._engine.term:
+        if index > log.commit_index and self._disk.entry(index)[2] == self._engine.term:
             log.commit_index = index
             log.abreast = log.abreast or index
             self._apply(index)
@@ -256,7 +258,7 @@ cdef class OrdinaryPath:
         log = self._log
         cdef tuple entry = self._disk.entry(index)
         cdef bytes command = <bytes>entry[0]
-        if (log._applying or self._runtime.stopped or index != <uint64_t>log.applied_index + 1
+        if (log._applying or self._runtime.stopped or index != log.applied_index + 1
                 or PyBytes_GET_SIZE(command) < 2 or <uint8_t>PyBytes_AS_STRING(command)[0] == RESERVED):
             log.apply()
             return 0
@@ -270,8 +272,8 @@ cdef class OrdinaryPath:
         finally:
             log._applying = False
         cdef uint64_t loaded = self._journal.loaded_bytes
-        if (<uint64_t>log.commit_index != index or self._receiver._incoming is not None or loaded > <double>self._compaction._loaded_max
-                or loaded + <uint64_t>self._journal._old_bytes >= <uint64_t>self._compaction._compact_at):
+        if (log.commit_index != index or self._receiver._incoming is not None or loaded > self._compaction._loaded_max
+                or loaded + self._journal._old_bytes >= self._compaction._compact_at):
             # This also applies what was committed meanwhile.
             log.apply()
         return 0

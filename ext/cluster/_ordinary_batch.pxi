@@ -14,14 +14,14 @@ cdef class OrdinaryBatches:
         limits: the module ``cluster/server/events.py``, for its constants.
     """
 
-    cdef object _server
+    cdef ServerFields _server
     cdef object _otherwise
     cdef object _env
     cdef object _limits
     cdef object _log
-    cdef object _events
-    cdef object _cluster_clock
-    cdef object _batcher
+    cdef EventHistoryFields _events
+    cdef ClusterClockFields _cluster_clock
+    cdef BatcherFields _batcher
     cdef object _watches
     cdef object _waiters
     cdef object _requests
@@ -47,9 +47,9 @@ cdef class OrdinaryBatches:
         self._level = level
         self._long_s = long_s
 
-    def received(self, client, bytes data not None):
+    def received(self, ClientConnectionFields client not None, bytes data not None):
         """As ``ClientConnection.received``."""
-        if client._frames or client._unread or client._noted:
+        if client._frames_bytes or client._unread_bytes or client._noted:
             client.received(data)
             return
         cdef FrameReader reader = client.reader
@@ -82,8 +82,8 @@ cdef class OrdinaryBatches:
         batcher._scheduled = False
         if batcher._flying is not None or not self._queue._epoch:
             return
-        cdef double since_s = <double>self._env.clock() - <double>cluster_clock._base_at
-        cdef Batch batch = self._queue.seal(<int64_t>cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
+        cdef double since_s = <double>self._env.clock() - cluster_clock._base_at
+        cdef Batch batch = self._queue.seal(cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
         if batch is None:
             batcher._go_on()
             return
@@ -138,8 +138,8 @@ cdef class OrdinaryBatches:
         if known is None or abs(wall_ms - <int64_t>time_ms - <int64_t>known) > <int64_t>self._limits.CLOCK_SET_MS:
             if not self._log.replays(index):
                 clock.compare(time_ms, wall_ms, leading=self._batcher.serving)
-        cdef Py_ssize_t size = <Py_ssize_t>history._bytes + PyBytes_GET_SIZE(events) + <Py_ssize_t>self._limits.BATCH_COST_BYTES
-        (<list>history._batches).append((history.next, events, time_ms, clock))
+        cdef Py_ssize_t size = history._bytes + PyBytes_GET_SIZE(events) + <Py_ssize_t>self._limits.BATCH_COST_BYTES
+        history._batches.append((history.next, events, time_ms, clock))
         history._bytes, history.next = size, next_event
         if size > <Py_ssize_t>self._limits.EVENTS_KEPT_MAX_BYTES:
             history._trim()
@@ -151,6 +151,7 @@ cdef class OrdinaryBatches:
         cdef Batch batch = batcher._flying
         cdef list frames
         cdef list slow
+        cdef ClientConnectionFields client
         if batch is None or term != batcher._term or (batcher._index and index != batcher._index):
             return 0
         batcher._flying = None

@@ -29,27 +29,27 @@ cdef bytes entry_record(object header, uint64_t position, uint64_t index, uint64
 
 
 @cython.final
+@cython.internal
 cdef class OrdinaryJournal:
     """What ``Journal`` and ``SegmentLog`` do with an entry that fits into the present segment. A part of ``OrdinaryPath``."""
 
-    cdef object _journal
-    cdef object _disk
+    cdef JournalFields _journal
+    cdef SegmentLogFields _disk     # None without a data directory
     cdef object _clock
     cdef object _on_group_done
     cdef list _entries
     cdef list _starts
-    cdef list _segments     # None without a data directory
+    cdef list _segments
     cdef bint synced
 
     def __init__(self, journal, clock):
         self._journal = journal
-        self._disk = journal._log
         self._clock = clock
         self._on_group_done = self._group_done
         self._entries = journal._entries
         self._starts = journal._starts
-        self._segments = getattr(self._disk, "_segments", None)
-        self.synced = getattr(self._disk, "_synced", False)
+        if journal.on_disk:
+            self._disk, self._segments, self.synced = journal._log, journal._log._segments, journal._log._synced
 
     cdef bint add(self, bytes command, uint64_t index, uint64_t term) except -1:
         """As ``Journal.add`` and ``Journal.flush``. Returns False, and does nothing, if they have more to do than usual.
@@ -57,14 +57,14 @@ cdef class OrdinaryJournal:
         Unless ``synced``, the entry is then durable. Raises OSError as ``flush`` does.
         """
         cdef uint64_t size = RECORD_BYTES + PyBytes_GET_SIZE(command)
-        if self._segments is None:
+        if self._disk is None:
             return False
         disk = self._disk
-        segment = self._segments[len(self._segments) - 1]
+        cdef SegmentFields segment = self._segments[len(self._segments) - 1]
         header = segment.header
         cdef list writes = disk._writes
         cdef uint64_t used = segment.used
-        if (disk.failed is not None or <uint64_t>disk.next_index != index or not segment.begun or used + size > <uint64_t>header.capacity
+        if (disk.failed is not None or disk.next_index != index or not segment.begun or used + size > <uint64_t>header.capacity
                 or not self.synced and (writes or disk._group is not None)):
             return False
         cdef uint64_t position = disk.end
@@ -93,7 +93,7 @@ cdef class OrdinaryJournal:
 
     cdef int sync(self, object done) except -1:
         """As ``SegmentLog.sync``, right after ``add``."""
-        (<list>self._disk._callbacks).append(done)
+        self._disk._callbacks.append(done)
         return self._start_group() if self._disk._group is None else 0
 
     @cython.boundscheck(True)
@@ -104,7 +104,7 @@ cdef class OrdinaryJournal:
 
     cdef uint64_t durable_index(self) except? 0:
         """As ``Journal.durable_index``. Mostly all entries are durable, or all but the last one."""
-        cdef uint64_t settled = self._disk.settled
+        cdef uint64_t settled = 0 if self._disk is None else self._disk.settled
         cdef Py_ssize_t at
         for at in range(len(self._starts) - 1, max(len(self._starts) - 3, -1), -1):
             if <uint64_t>self._starts[at] < settled:
@@ -115,6 +115,7 @@ cdef class OrdinaryJournal:
         """As ``SegmentLog._start_group``."""
         disk = self._disk
         cdef list group = disk._writes
+        cdef SegmentFields segment
         segment, offset, records = group[0]
         if len(group) > 1 or not segment.begun:
             disk._start_group()
@@ -131,7 +132,7 @@ cdef class OrdinaryJournal:
         if error is not None:
             disk._group_done(error)
             return
-        disk._sync_s += <double>self._clock() - <double>disk._group_began_s
+        disk._sync_s += <double>self._clock() - disk._group_began_s
         cdef list callbacks = disk._group_callbacks
         keep_from = disk._group_keeps_from
         disk._group_callbacks, disk._group, disk.settled = [], None, disk._group_end

@@ -201,5 +201,6 @@ def ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, bint vote
     return PyBytes_FromStringAndSize(<const char *>room, at - room)
 
 
+include "_raft_fields.pxi"
 include "_ordinary_journal.pxi"
 include "_ordinary.pxi"

@@ -132,4 +132,5 @@ cdef inline Py_ssize_t _uint_size(uint64_t value) noexcept nogil:
 include "_request_queue.pxi"
 include "_batch.pxi"
 include "_frame_reader.pxi"
+include "_server_fields.pxi"
 include "_ordinary_batch.pxi"

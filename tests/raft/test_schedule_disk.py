@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import pytest
 
+from tenure.cluster.platform.ports import Content
 from tenure.cluster.raft.formats import encode_snapshot
 from tenure.cluster.storage import StorageDamaged, storage
 from tenure.cluster.storage import meta as meta_file
@@ -32,8 +33,8 @@ class InMemory(FileSnapshots):
 
     _kept: Snapshot | None = None
 
-    def save(self, index: int, term: int, data: bytes, done: Done) -> None:
-        self._index, self._kept = index, (index, term, data)
+    def save(self, index: int, term: int, data: Content, done: Done) -> None:
+        self._index, self._kept = index, (index, term, data[:])
         self._work.submit(lambda: None, done)
 
     def latest(self) -> Snapshot | None:
