@@ -186,7 +186,7 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
     (without("latetimers"), "base", {"StoodUnread"}),
     (without("unlisted"), "pairs", {"Stuck"}),
     (without("owntermfirst"), "stormmembers", {"ChangedTooEarly"}),
-    (broken(SeveralAtOnce), "pairs", {"LeaseViolated", "Stuck"}),
+    (broken(SeveralAtOnce), "pairs", {"ElectionSafety", "LeaseViolated", "Stuck"}),
     (
         without("keepsmembers"),
         "members1",
@@ -196,21 +196,19 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
 
 
 LATE = {
-    "AcksAtOnce-slowdisk": 25,
     "CountsItself-slowdisk": 15,
     "ForgetsItsVote-quiet": 59,
     "without stickiness and prevote-quiet": 29,
-    "without ackterm-returns": 117,
-    "without voteid-echo5": 129,
-    "without trim-echo": 65,
-    "without forward-echo": 63,
+    "without ackterm-returns": 49,
+    "without trim-echo": 22,
+    "without forward-echo": 47,
     "without stepdown-echo": 111,
-    "without oneconn and snapkeep-echo": 13,
-    "without oneconn and snapseq-pieces": 204,
-    "without snapseq and failstop-pieces": 21,
-    "without snapseq-pieces": 21,
-    "without unlisted-pairs": 110,
-    "SeveralAtOnce-pairs": 151,
+    "without oneconn and snapseq-pieces": 1988,
+    "without snapseq and failstop-pieces": 27,
+    "without snapseq-pieces": 27,
+    "without unlisted-pairs": 52,
+    "without owntermfirst-stormmembers": 38,
+    "SeveralAtOnce-pairs": 15,
 }
 """The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
 
