@@ -145,6 +145,7 @@ class LeaderLink:
     def leave(self, connection: NodeConnection, reason: str) -> None:
         """Stop using this connection."""
         if connection is self.connection:
+            self._leads_no_more()
             self._drop(reason)
             self.want()
 
@@ -199,9 +200,15 @@ class LeaderLink:
             return
         self._deposed(leader)
 
+    def _leads_no_more(self) -> None:
+        """The outage begins now, so the search begins with short pauses."""
+        if self.leading and self.connection is not None:
+            self._search.begin(self._env.clock(), self.connection.address)
+        self.leading = False
+
     def _deposed(self, leader: str) -> None:
         """The connected node does not lead. ``leader``: the node id that it names, or empty."""
-        self.leading = False
+        self._leads_no_more()
         own = self.connection is not None and leader == self.connection.node_id
         self._search.named("" if own else leader, self._env.clock())
         self._look_soon()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -164,16 +165,25 @@ def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
     story(tell)
 
 
-def test_the_client_leaves_a_stopping_node() -> None:
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    ("answer", "within_s"), [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)], ids=["stops", "knows no successor"]
+)
+def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new_one(answer: list[Any], within_s: float, seed: int) -> None:
     async def tell(world: World) -> None:
         await world.aio.state("job")
-        world.cluster.once(Op.ACQUIRE, Fate(answer=[int(Status.CLOSING)]))
-        world.cluster.lead("n2:1", push=False)
-        lease = await world.aio.acquire("job", lease_time=10)
-        assert lease is not None
-        await lease.release()
+        for successor in ("n2:1", "n2:1", "n2:1", "n3:1"):
+            await asyncio.sleep(60)
+            world.cluster.once(Op.ACQUIRE, Fate(answer=answer))
+            world.cluster.once(Op.CANCEL, Fate(answer=answer))
+            world.cluster.lead(successor, push=False)
+            started = world.now
+            lease = await world.aio.acquire("job", lease_time=10)
+            assert lease is not None
+            assert world.now - started < within_s
+            await lease.release()
 
-    story(tell)
+    story(tell, seed=seed)
 
 
 GARBAGE = {
