@@ -173,7 +173,7 @@ def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new
     async def tell(world: World) -> None:
         await world.aio.state("job")
         for successor in ("n2:1", "n2:1", "n2:1", "n3:1"):
-            await asyncio.sleep(60)
+            await world.advance(60)
             world.cluster.once(Op.ACQUIRE, Fate(answer=answer))
             world.cluster.once(Op.CANCEL, Fate(answer=answer))
             world.cluster.lead(successor, push=False)
