@@ -228,7 +228,8 @@ class Compaction(CompactionFields):
         config = runtime.config
         # All logs grow alike, and a snapshot delays a node. A majority must not be delayed at the same moment.
         rank = config.members.index(config.node_id) / len(config.members)
-        self._compact_at = int(config.compact_bytes * (1.0 + rank * STAGGER))
+        self._stagger = 1.0 + rank * STAGGER
+        self._compact_at = int(config.compact_bytes * self._stagger)
         self._snapshot_bytes = 0
         self._loaded_max = config.compact_bytes * LOADED_SHARE if self._journal.on_disk else inf
 
@@ -239,7 +240,8 @@ class Compaction(CompactionFields):
         if self._journal.size_bytes < self._compact_at or self._saving or self._log.installing or self._runtime.stopped:
             return
         # A snapshot of a state that has grown as fast as the log would save nothing.
-        self._compact_at = max(self._compact_at, SNAPSHOTS_OF_LOG * self._runtime.machine.estimated_bytes())
+        worthwhile = SNAPSHOTS_OF_LOG * self._runtime.machine.estimated_bytes()
+        self._compact_at = max(self._compact_at, int(worthwhile * self._stagger))
         # A node that has not joined does not know the members that a snapshot must name.
         if self._journal.size_bytes >= self._compact_at and self._members.joined:
             self.compact()

@@ -94,3 +94,17 @@ def test_no_snapshot_is_taken_before_the_log_is_twice_as_large() -> None:
         longest = max(longest, w["A"].storage.journal.size_bytes)
         w.beat("A", "BC")
     assert 2_000 <= longest < 2_100
+
+
+@pytest.mark.parametrize("estimate", [0, 2_000], ids=["small state", "large state"])
+def test_nodes_take_their_snapshots_at_different_moments(estimate: int) -> None:
+    w = World(compact_bytes=2_000, tail_bytes=0)
+    w.form("A")
+    for name in "ABC":
+        w[name].machine.estimated_bytes = lambda: estimate  # type: ignore[method-assign]
+    first: dict[str, int] = {}
+    for number in range(200):
+        w.propose("A", f"x{number}")
+        w.beat("A", "BC")
+        first = {name: first.get(name) or w[name].storage.snapshots.index for name in "ABC"}
+    assert len(set(first.values()) - {0}) == 3
