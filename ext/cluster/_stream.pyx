@@ -2,14 +2,21 @@
 """What a node's connections do for every read and write. The classes of ``cluster/net`` inherit it, and add how they begin and end."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport uint8_t, uint32_t
 from libc.string cimport memcpy
 
 from cluster._cursor cimport load_u32
 
 cdef extern from "sys/socket.h":
+    """
+    #ifndef MSG_NOSIGNAL
+    #define MSG_NOSIGNAL 0
+    #endif
+    """
     Py_ssize_t send(int fd, const char *data, size_t size, int flags)
     int MSG_DONTWAIT
+    int MSG_NOSIGNAL
 
 cdef enum:
     PREFIX = 4
@@ -35,15 +42,18 @@ cdef class Traffic:
             return False
         if self._waiting == 0 and self.plain_socket is not None:
             # Asked each time: it is -1 once the transport has closed it, and its old number may be another client's.
-            sent = send(self.plain_socket.fileno(), data, len(data), MSG_DONTWAIT)
+            sent = send(self.plain_socket.fileno(), data, len(data), MSG_DONTWAIT | MSG_NOSIGNAL)
             if sent == len(data):
                 return True
+            if sent < 0 and errno != EAGAIN and errno != EINTR:
+                # The transport would try again, and that raises SIGPIPE.
+                self.transport.abort()
         # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
         self._waiting = -1
         if self.transport.is_closing():
             return False
         self.transport.write(data[sent:] if sent > 0 else data)
-        if self.reason is not None:
+        if self.reason is not None or self.transport.is_closing():
             return False
         self._waiting = self.transport.get_write_buffer_size()
         return True

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import logging
+import signal
 import socket
 import struct
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -286,3 +291,56 @@ def test_no_write_overtakes_what_the_socket_has_not_taken_yet(plain: bool) -> No
         await node.stop()
 
     run(work, plain=plain)
+
+
+@pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
+def test_a_reply_to_a_client_that_has_reset_raises_no_sigpipe(plain: bool) -> None:
+    """A program that embeds a node may not ignore the signal."""
+    signals: list[int] = []
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        raw = Raw(node.address)
+        await raw.shake(client())
+        await until(lambda: node.clients, "let in")
+        node.clients[0].write(b"an earlier reply")
+        raw.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        raw.close()
+        node.clients[0].write(b"reply")
+        await until(lambda: node.ends, "noticed")
+        await node.stop()
+
+    before = signal.signal(signal.SIGPIPE, lambda number, frame: signals.append(number))
+    try:
+        run(work, plain=plain)
+    finally:
+        signal.signal(signal.SIGPIPE, before)
+    assert not signals
+
+
+def test_nothing_is_sent_behind_a_frame_whose_rest_was_dropped() -> None:
+    """The socket takes a part. asyncio fails with the rest, drops it, and closes only in its next turn."""
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        raw = Raw(node.address)
+        await raw.shake(client())
+        await until(lambda: node.clients, "let in")
+        theirs: Any = node.clients[0]
+        theirs.write(b"a")
+        failing = Mock(send=Mock(side_effect=OSError(errno.ENOBUFS, "No buffer space available")))
+        with patch.object(theirs.transport, "_sock", failing):
+            theirs.write(b"b" * (12 << 20))
+        assert failing.send.called
+        received = bytearray()
+        raw.socket.settimeout(0.05)
+        for _ in range(2):
+            with contextlib.suppress(TimeoutError):
+                while piece := raw.socket.recv(1 << 20):
+                    received += piece
+            theirs.write(b"c")
+        raw.close()
+        await node.stop()
+        assert set(received) == set(b"ab")
+
+    run(work, plain=True)
