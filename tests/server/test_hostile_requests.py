@@ -123,7 +123,7 @@ def test_a_page_waits_only_so_long_for_the_table_to_sort(wait_s: float, rows: li
 
     async def story(node: LocalNode) -> None:
         talker = await Talker().open(node, b"T" * 16)
-        talker.send(*[acquire(b"t" * 16, name=b"job-%d" % i) for i in range(2_500)])
+        talker.send(*[acquire(b"t" * 16, name=b"job-%d" % i) for i in range(600)])
         await talker.ask(acquire(b"t" * 16))
         pages = [await talker.ask(leases(limit=5)) for _ in rows]
         assert [(len(page[2]), page[3]) for page in pages] == [(count, True) for count in rows]

@@ -129,7 +129,7 @@ def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
     table.apply(batch([acquire(name, 1, lease_ms=600_000) for name in [*(b"other-%d" % i for i in range(20_000)), b"wanted"]], 0, 1))
-    for now_ms, steps in [(0, 20), (59_999, 1), (119_999, 20)]:
+    for now_ms, steps in [(0, 80), (59_999, 1), (119_999, 80)]:
         table.apply(batch([TICK], now_ms, 1))
         found = list(pages(table, b"wanted", 1_000))
         assert (places(found), len(found)) == ([(b"wanted", 0)], steps)

@@ -9,7 +9,7 @@
 
 cdef enum:
     LEAF_LEASES = 254
-    SORT_LOOKS = 1000
+    SORT_LOOKS = 250  # among millions, each takes 3 to 20 µs
     LISTING_KEPT_MS = 60000
     LEAF_MEAN_MIN = 8  # leaves never merge: with fewer leases in each, the order is built again
 
