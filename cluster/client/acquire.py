@@ -8,7 +8,7 @@ been granted.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, Final
 
@@ -81,9 +81,13 @@ class AcquireRequest(Request):
         return self.limit
 
     def ask(self) -> bool:
-        spec = self.spec
-        if spec.auto_extend or self._many or self._timeout_s < ASK_TIMEOUT_MIN_S:
+        if self._many or self._timeout_s < ASK_TIMEOUT_MIN_S:
             return False
+        if self.spec.auto_extend:
+            self.session = self._sessions.of(self) if self.blocks else None
+            if self.session is None or not self.session.admits(self):
+                self.session = None
+                return False
         return self._dispatcher.ask(self, self._set_limit())
 
     def settles(self, reply: Reply) -> bool:
@@ -97,6 +101,14 @@ class AcquireRequest(Request):
         self._dispatcher.open_calls[self] = None
         if self._dispatcher.closing:
             self.close()
+        elif self.session is not None and self.spec.wait_ms:
+            self.session.stand_in_line(self)
+
+    def _go_on(self, step: Callable[[], None]) -> None:
+        """On the I/O thread, after a grant that cannot be handed over yet. A caller's thread may have read it."""
+        self.taken_over()
+        if self.phase is Phase.WAITING:
+            step()
 
     def _ask(self) -> None:
         if self.spec.auto_extend:
@@ -276,7 +288,7 @@ class AcquireRequest(Request):
         if self.session is not None and any(token < self.session.id for token, *_ in granted):
             # Tokens and session ids come from one counter. So this lease was granted before the session was opened. It hangs on an earlier
             # session, which nobody renews any more.
-            self._begin_anew()
+            dispatcher.run_or_post(self._go_on, self._begin_anew)
             return
         leases = []
         stale = False
@@ -293,8 +305,7 @@ class AcquireRequest(Request):
         if not self._owed and (not stale or self._confirmations >= CONFIRMATIONS_MAX):
             self._hand_over()
             return
-        # On the I/O thread, if a caller's thread has read the grant.
-        dispatcher.run_or_post(self._confirm)
+        dispatcher.run_or_post(self._go_on, self._confirm)
 
     def _confirm(self) -> None:
         """Ask for the true deadlines."""
@@ -345,7 +356,17 @@ class AcquireRequest(Request):
                 return
         for lease in self._leases:
             self._held.add(lease, self.session, self._previous)
-        self._deliver(self._leases)
+        if self.session is None or not (self.session.ended or self._missed()):
+            self._deliver(self._leases)
+            return
+        # The session has ended, or has begun a check while a caller's thread attached the lease. The check may have missed it.
+        for lease in self._leases:
+            lease.give_back()
+            self._held.remove(lease)
+        if self._dispatcher.stopped:
+            self.on_stopped()
+        else:
+            self._dispatcher.run_or_post(self._go_on, self._begin_anew)
 
     def _deliver(self, leases: Sequence[LeaseState] | None) -> None:
         self._settled()

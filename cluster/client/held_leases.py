@@ -50,7 +50,7 @@ class HeldLeases(LinkListener):
             self._notify(lease)
 
     def add(self, lease: LeaseState, session: LeaseSession | None, previous: str = "") -> None:
-        """Keep a lease that is about to be handed to its caller. Without a session, from any thread. ``previous`` is for the log."""
+        """Keep a lease that is about to be handed to its caller. From any thread. ``previous`` is for the log."""
         dispatcher = self._dispatcher
         self.leases[lease.token] = lease
         dispatcher.newest_number = max(dispatcher.newest_number, lease.token)
@@ -58,17 +58,17 @@ class HeldLeases(LinkListener):
             logger.info("lease.granted name=%s slot=%d token=%d%s", lease.shown, lease.slot, lease.token, previous)
         if lease.reason or lease.token in self._revoked:
             dispatcher.run_or_post(self.lose, lease, LossReason.REVOKED)
-        elif session is not None and not session.ended:
-            lease.session = session
+            return
+        if session is not None and not session.ended:
             session.attach(lease)
-        elif lease.own_deadline - self.clock() < LATE_TIMER_MIN_S:
+        if (lease.session is not None and dispatcher.on_thread) or lease.own_deadline - self.clock() < LATE_TIMER_MIN_S:
             dispatcher.run_or_post(self._arm_new, lease)
         else:
             # Most leases are released before they need a timer.
             self._new[lease.token] = lease
             dispatcher.ensure_beat()
-            if dispatcher.closing:
-                dispatcher.post(self.announce_close)
+        if dispatcher.closing:
+            dispatcher.post(self.announce_close)
 
     def catch_up(self) -> None:
         for token in list(self._new):
@@ -77,6 +77,9 @@ class HeldLeases(LinkListener):
                 self._arm_new(lease)
 
     def _arm_new(self, lease: LeaseState) -> None:
+        if lease.session is not None:
+            lease.session.watch(lease)
+            return
         self._arm(lease)
         if lease.token not in self.leases:
             # Its holder has released it meanwhile, and saw no timer.
@@ -88,7 +91,7 @@ class HeldLeases(LinkListener):
             lease.timer = None
 
     def remove(self, lease: LeaseState) -> None:
-        """Forget a lease: no timer and no renewal for it any more. Without a session, from any thread."""
+        """Forget a lease: no timer and no renewal for it any more. From any thread."""
         if self.leases.get(lease.token) is lease:
             self.leases.pop(lease.token, None)
             self._new.pop(lease.token, None)

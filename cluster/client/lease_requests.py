@@ -233,7 +233,7 @@ class ReleaseRequest(CallerRequest):
         self._outcome = outcome
 
     def ask(self) -> bool:
-        if self._lease.session is not None or self._timeout_s < ASK_TIMEOUT_MIN_S:
+        if (self._lease.session is not None and not self.blocks) or self._timeout_s < ASK_TIMEOUT_MIN_S:
             return False
         asked = self._dispatcher.ask(self, self._dispatcher.clock() + self._timeout_s)
         if asked:

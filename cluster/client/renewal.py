@@ -3,6 +3,10 @@
 A session is renewed from a third of its lease time on, while a lease or a waiting acquisition needs it. An idle
 session is left to expire. Its deadline moves only with replies whose count of revoked leases is the known one. Another count means that a
 lease has left the session. Then every lease is checked by itself, and the new deadline counts for those that are still there.
+
+A blocked caller's thread may put its own acquisition and lease into an open session, and take them out. It does so first, and then
+looks whether the session has ended or begun a check. The I/O thread does both in the other order, so one of the two sees the other.
+Everything else runs on the I/O thread, timers too.
 """
 
 from __future__ import annotations
@@ -102,6 +106,7 @@ class Session:
         waiting: the acquisitions that will join it and wait in line.
         asking: all acquisitions under way that may be granted on it.
         renewed_at: when the last successful renewal was sent.
+        revoked: how many leases were revoked, as of the last check of all leases, or of the check under way.
         ended: no lease may join any more.
     """
 
@@ -120,7 +125,8 @@ class Session:
         # Expired leases that the holder has not released, each with the time at which it would have ended without the session.
         self._lost: dict[LeaseState, float] = {}
         self.renewed_at = 0.0
-        self._revoked = 0
+        self.revoked = 0
+        self._checked_revoked = 0
         self._joining: list[Joiner] = []
         self._open: OpenSessionRequest | None = None
         self._renewal: RenewSessionRequest | None = None
@@ -129,7 +135,6 @@ class Session:
         self._loss_at = 0.0
         self._checks = 0
         self._next_deadline = 0.0
-        self._next_revoked = 0
         self._all_checked = True
 
     @property
@@ -140,12 +145,7 @@ class Session:
     @property
     def run_out(self) -> bool:
         """Whether the session is idle and has expired, as far as this client knows."""
-        return self.id != 0 and not self.renewing and self.deadline <= self._dispatcher.clock()
-
-    @property
-    def revoked(self) -> int:
-        """How many leases of this session were revoked, as of the last check of its leases, or of the check under way."""
-        return self._next_revoked if self._checks else self._revoked
+        return self.id != 0 and self.deadline <= self._dispatcher.clock() and not self.renewing
 
     # Opening.
 
@@ -159,6 +159,14 @@ class Session:
             self._dispatcher.submit(self._open, acquisition.limit)
         elif acquisition.limit < self._open.deadline:
             self._dispatcher.extend(self._open, acquisition.limit)
+
+    def admits(self, acquisition: Joiner) -> bool:
+        """``join`` for a caller's thread. Returns False unless the session is open and lives."""
+        self.asking.add(acquisition)
+        if self._dispatcher.clock() < self.deadline and not self.ended:
+            return True
+        self.asking.discard(acquisition)
+        return False
 
     def leave(self, acquisition: Joiner) -> None:
         if acquisition in self._joining:
@@ -202,9 +210,13 @@ class Session:
     # Leases come and go.
 
     def attach(self, lease: LeaseState) -> None:
-        first = not self.leases
+        """From any thread. ``watch`` must follow."""
+        lease.session = self
         self.leases[lease] = None
-        if first:
+
+    def watch(self, lease: LeaseState) -> None:
+        """Set the timers that an attached lease needs."""
+        if self._timer is None and self._renewal is None:
             # The grant also renewed the session. That may have been a while ago.
             self.renewed_at = max(self.renewed_at, counted_from(lease.own_deadline, self.lease_ms))
             self._arm_renewal()
@@ -215,22 +227,28 @@ class Session:
         self._arm_loss()
 
     def detach(self, lease: LeaseState) -> None:
+        """From any thread."""
         if self.leases.pop(lease, lease) is lease:
             return
         if lease.reason in TIMED_OUT:
             self._lost[lease] = self._dispatcher.expiry(lease.longest_ms)
-        if not self.leases and not self.waiting:
-            self._rest()
+        self.rest_if_idle()
 
     def stand_in_line(self, acquisition: Joiner) -> None:
         self.waiting.add(acquisition)
         self._arm_renewal()
 
     def step_out(self, acquisition: Joiner) -> None:
-        """The acquisition was granted or given up. A lease that it got is attached before this."""
+        """The acquisition was granted or given up. A lease that it got is attached before this. From any thread."""
         self.waiting.discard(acquisition)
         self.asking.discard(acquisition)
-        if not self.leases and not self.waiting:
+        self.rest_if_idle()
+
+    def rest_if_idle(self) -> None:
+        """A caller's thread leaves this to the next beat. To wake the I/O thread would send its next request that way, too."""
+        if not self._dispatcher.on_thread:
+            self._dispatcher.ensure_beat()
+        elif not self.leases and not self.waiting:
             self._rest()
 
     def _rest(self) -> None:
@@ -273,7 +291,7 @@ class Session:
         self._dispatcher.submit(self._renewal, max(self._horizon(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE))
 
     def _horizon(self) -> float:
-        return max([self.deadline, *(lease.own_deadline for lease in self.leases)])
+        return max([self.deadline, *(lease.own_deadline for lease in list(self.leases))])
 
     def renewed(self, reply: Reply, base: float) -> None:
         self._renewal = None
@@ -287,7 +305,7 @@ class Session:
             deadline = local_deadline(base, replies.number(reply, 1))
             revoked = replies.number(reply, 2)
             self.renewed_at = base
-            if revoked == self._revoked:
+            if revoked == self._checked_revoked:
                 self.deadline = max(self.deadline, deadline)
                 self._arm_loss()
             else:
@@ -300,7 +318,7 @@ class Session:
         it would have had without the session.
         """
         now = self._dispatcher.clock()
-        for lease in [lease for lease, until in self._lost.items() if until <= now]:
+        for lease in [lease for lease, until in list(self._lost.items()) if until <= now]:
             del self._lost[lease]
             if not lease.given_back:
                 abandon = AbandonRequest(self._dispatcher, lease.acq_id, [lease.name], lease.lease_ms, self)
@@ -315,9 +333,11 @@ class Session:
         if self._checks:
             # The checks under way store the older count, so the next renewal finds a difference again.
             return
-        self._next_deadline, self._next_revoked, self._all_checked = deadline, revoked, True
+        self._next_deadline, self.revoked, self._all_checked = deadline, revoked, True
         leases = list(self.leases)
         self._checks = len(leases)
+        if not leases:
+            self.revoked = self._checked_revoked
         for lease in leases:
             self._dispatcher.submit(CheckRequest(lease, self._checked), max(lease.deadline(), self._dispatcher.clock()))
 
@@ -329,10 +349,14 @@ class Session:
         else:
             self._held.lose(lease, LossReason(status))
         self._checks -= 1
-        if not self._checks and self._all_checked and not self.ended:
-            self._revoked = self._next_revoked
+        if self._checks:
+            return
+        if self._all_checked and not self.ended:
+            self._checked_revoked = self.revoked
             self.deadline = max(self.deadline, self._next_deadline)
             self._arm_loss()
+        else:
+            self.revoked = self._checked_revoked
 
     # The end of time.
 
@@ -346,7 +370,7 @@ class Session:
         now = self._dispatcher.clock()
         if self.deadline > now:
             return self.deadline
-        return min(lease.own_deadline for lease in self.leases)
+        return min((lease.own_deadline for lease in list(self.leases)), default=now)
 
     def _look(self) -> None:
         self._loss_timer = None
@@ -379,7 +403,7 @@ class Sessions(LinkListener):
     def join(self, acquisition: Joiner) -> None:
         """Give the acquisition a session of its lease time. Open one if there is none."""
         lease_ms = acquisition.spec.lease_ms
-        session = self._by_lease_ms.get(lease_ms)
+        session = self.of(acquisition)
         if session is not None:
             # A retry is no reason to keep the session that the acquisition used before.
             session.asking.discard(acquisition)
@@ -391,8 +415,12 @@ class Sessions(LinkListener):
             session = self._by_lease_ms[lease_ms] = Session(self, lease_ms)
         session.join(acquisition)
 
+    def of(self, acquisition: Joiner) -> Session | None:
+        """The session for the acquisition's lease time. From any thread."""
+        return self._by_lease_ms.get(acquisition.spec.lease_ms)
+
     def leave(self, acquisition: Joiner) -> None:
-        session = self._by_lease_ms.get(acquisition.spec.lease_ms)
+        session = self.of(acquisition)
         if session is not None:
             session.leave(acquisition)
 
@@ -406,6 +434,10 @@ class Sessions(LinkListener):
     def end_all(self, reason: LossReason) -> None:
         for session in self.all():
             session.end(reason)
+
+    def catch_up(self) -> None:
+        for session in self.all():
+            session.rest_if_idle()
 
     def time_jumped(self) -> None:
         for session in self.all():

@@ -62,6 +62,12 @@ class Awaited:
 
     waiter: Waiter | None = None
 
+    @property
+    def blocks(self) -> bool:
+        """Whether the caller's thread waits for just this result."""
+        waiter = self.waiter
+        return waiter is not None and waiter.reads
+
     def finish(self, value: Any, error: BaseException | None = None) -> bool:
         """Hand the result over. Returns False if nobody waits any more."""
         waiter, self.waiter = self.waiter, None

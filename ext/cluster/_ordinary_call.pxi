@@ -57,7 +57,7 @@ cdef class OrdinaryCalls:
         """As ``Dispatcher.start``."""
         known, dispatcher = self._known, self._dispatcher
         cdef bint acquires = type(call) is known.AcquireRequest and not call._many and not call.spec.auto_extend
-        cdef bint releases = not acquires and type(call) is known.ReleaseRequest and call._lease.session is None
+        cdef bint releases = type(call) is known.ReleaseRequest and waiter is not None and (waiter.reads or call._lease.session is None)
         connection = self._link.connection
         if (not (acquires or releases) or waiter is None or call._timeout_s < known.ASK_TIMEOUT_MIN_S or connection is None
                 or dispatcher.closing or not self._awake() or dispatcher._in_flight + len(dispatcher._asked) >= known.IN_FLIGHT_MAX
@@ -126,12 +126,13 @@ cdef class OrdinaryCalls:
     # On the thread that has read the reply.
 
     cdef bint _is_ordinary(self, object request, list reply) except -1:
-        """Whether an OK confirms a release, or grants a lease that is fresh, not revoked, and needs no timer yet."""
+        """Whether an OK confirms a release, or grants a lease that is fresh, not revoked, without a session, and needs no timer yet."""
         known = self._known
         if type(request) is known.ReleaseRequest:
             return is_quiet(known.release_logger)
-        if (type(request) is not known.AcquireRequest or request.phase is not known.WAITING or self._dispatcher.closing or len(reply) != 5
-                or type(reply[1]) is not int or type(reply[2]) is not int or type(reply[3]) is not int or reply[4] is not False):
+        if (type(request) is not known.AcquireRequest or request.phase is not known.WAITING or request.session is not None
+                or self._dispatcher.closing or len(reply) != 5 or reply[4] is not False
+                or type(reply[1]) is not int or type(reply[2]) is not int or type(reply[3]) is not int):
             return False
         cdef double remaining_s = <double>reply[3] / 1000
         cdef double late_s = <double>self._clock() - <double>request.sent_at

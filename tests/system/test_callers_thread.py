@@ -66,8 +66,9 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     return reads
 
 
-def test_an_ordinary_run_needs_no_io_thread(received: list[None], coordinator: tenure.Coordinator) -> None:
-    elector = tenure.LeaderElector(coordinator)
+@pytest.mark.parametrize("auto_extend", [False, True])
+def test_an_ordinary_run_needs_no_io_thread(received: list[None], coordinator: tenure.Coordinator, auto_extend: bool) -> None:
+    elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=auto_extend))
     for _ in range(100):
         assert isinstance(elector.run_if_leader("job", tenure.extend_lease, 60), tenure.Extended)
     assert 0 < len(received) < 75, "of 300 replies"

@@ -123,6 +123,10 @@ def within_a_generator(coordinator: Any, calls: list[int]) -> None:
     made.close()
 
 
+def auto_extended(coordinator: Any, calls: list[int]) -> None:
+    LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", calls.append, 1)
+
+
 def is_free(coordinator: Any) -> bool:
     state = coordinator.state("job", consistent=True)
     return (state.leader, state.waiters) == (None, 0)
@@ -172,7 +176,7 @@ def client(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Co
 
 
 @pytest.mark.usefixtures("_no_collector")
-@pytest.mark.parametrize("run", WAYS)
+@pytest.mark.parametrize("run", [*WAYS, auto_extended])
 @pytest.mark.shows("D1")
 def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
     client: tenure.Coordinator, run: Callable[[Any, list[int]], None]
@@ -187,6 +191,7 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
             assert len(calls) <= 1
             assert not coordinator._client.held.leases
             eventually(lambda: not coordinator._client.dispatcher.live, what=f"no request is left, point {at}, {where}")
+            eventually(lambda: not any(each.renewing for each in coordinator._client.sessions.all()), what=f"no renewal, {where}")
     assert at > 50
 
 

@@ -1,0 +1,230 @@
+"""A caller's own thread acquires and releases an auto-extended lease, while the I/O thread changes the session.
+
+Only one of the two runs at a time. Each test switches between them before one line of the client, and repeats that for every line.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from tenure.cluster.client import Lease, arguments, renewal
+from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.results import ThreadWaiter
+from tenure.cluster.errors import LossReason
+from tenure.cluster.protocol.codec import pack, unpack
+from tenure.cluster.protocol.codes import Op, Outcome
+from tests.client.support import World, story
+from tests.client.test_renewal import held
+
+LEASE_S = 6
+# Long enough for a renewal and the checks that follow it.
+PAUSE_S = 2.5
+MAY_END = {"revoked": LossReason.REVOKED, "session ended": LossReason.SESSION_ENDED}
+CLIENT = str(Path(renewal.__file__).parent)
+
+
+class Turns:
+    """A caller whose requests the table answers at once, and who takes turns with the event loop."""
+
+    def __init__(self, world: World, line: int) -> None:
+        self.world = world
+        self.client = world.coordinator._client
+        self.switched = False
+        self._lines_left = line
+        self._callers_turn, self._loops_turn = threading.Semaphore(0), threading.Semaphore(0)
+
+    def _ask(self, waiting: object, number: int, request: object, data: bytes, timeout_ms: int) -> bytes | None:
+        return pack([number, self.world.cluster.apply(unpack(data[4:])[2])]) if timeout_ms else None
+
+    def tracer(self, source: str, switch: Callable[[], object]) -> Any:
+        def trace(frame: FrameType, event: str, argument: object) -> Any:
+            if not frame.f_code.co_filename.startswith(source):
+                return None
+            if event == "line" and not self.client.held.guard._is_owned():  # type: ignore[attr-defined]
+                self._lines_left -= 1
+                if self._lines_left == 0:
+                    self.switched = True
+                    switch()
+            return trace
+
+        return trace
+
+    def to_loop(self) -> None:
+        self._loops_turn.release()
+        assert self._callers_turn.acquire(timeout=10)
+
+    def to_caller(self) -> None:
+        self._callers_turn.release()
+        assert self._loops_turn.acquire(timeout=10)
+
+    async def advance_with_a_switch(self, seconds: float) -> None:
+        """Let time pass. The caller goes on in the middle of a step of the session."""
+        before = sys.gettrace()
+        sys.settrace(self.tracer(renewal.__file__, self.to_caller))
+        try:
+            await self.world.advance(seconds)
+        finally:
+            sys.settrace(before)
+
+    @contextlib.contextmanager
+    def caller(self, work: Callable[[], object], trace: Any) -> Iterator[None]:
+        """The block begins when ``work`` has ended or has called ``to_loop``. It ends when ``work`` has."""
+
+        def run() -> None:
+            sys.settrace(trace)
+            try:
+                work()
+            finally:
+                sys.settrace(None)
+                self._loops_turn.release(2)
+
+        assert self.client.dispatcher.link.connection is not None
+        with ThreadPoolExecutor(1) as thread, patch.object(self.client.dispatcher.link.connection._stream, "ask", self._ask):
+            done = thread.submit(run)
+            assert self._loops_turn.acquire(timeout=10)
+            try:
+                yield
+            finally:
+                self._callers_turn.release()
+            done.result(10)
+
+    def acquisition(self) -> tuple[AcquireRequest, ThreadWaiter]:
+        spec = arguments.acquire_spec((b"job",), LEASE_S, 2 * LEASE_S, 1, 0, True, None, None, b"me")
+        with patch("tenure.cluster.client.results._blocked_loop_reported", True):
+            return AcquireRequest(self.client.sessions, spec, 5.0), ThreadWaiter(self.client.dispatcher.wake_soon)
+
+    def revoke(self) -> None:
+        """Revoke the caller's lease if it has one. The push is lost."""
+        self.world.cluster.apply([int(Op.REVOKE), b"job", None, False])
+
+    async def check(self, waiter: ThreadWaiter, may_end: LossReason | None) -> None:
+        """The holder never counts on more time than the table gives. Its lease lives on unless it was ended."""
+        world = self.world
+        await world.until(lambda: waiter.done)
+        lease = Lease(self.client, waiter.take()[0])
+        for _ in range(4 * LEASE_S):
+            rows = world.cluster.table.rows(b"job", world.cluster.stamp())
+            assert lease.remaining() <= sum(row[4] for row in rows if row[2] == lease.token) / 1000
+            await world.advance(0.5)
+        assert lease.lost.reason in (None, may_end)
+        lease.release_soon()
+
+
+def at_every_line(tell: Callable[[Turns], Awaitable[None]]) -> None:
+    async def switches(line: int, world: World) -> bool:
+        turns = Turns(world, line)
+        await tell(turns)
+        return turns.switched
+
+    lines = next(line for line in itertools.count(1) if not story(partial(switches, line)))
+    assert lines > 10
+
+
+@pytest.mark.shows("I8")
+@pytest.mark.parametrize("meanwhile", ["revoked", "session ended", "other lease released", "session idle"])
+def test_the_caller_stands_still_in_its_acquisition(meanwhile: str) -> None:
+    async def tell(turns: Turns) -> None:
+        world, client = turns.world, turns.client
+        other = await held(world, "other", LEASE_S)
+        if meanwhile == "session idle":
+            # The session's time passes while the caller stands still, and another acquisition finds that.
+            await other.release()
+            other = await held(world, "other", 10 * LEASE_S)
+            await world.advance(LEASE_S - 1)
+        request, waiter = turns.acquisition()
+        with turns.caller(partial(client.dispatcher.start, request, waiter), turns.tracer(CLIENT, turns.to_loop)):
+            if meanwhile == "revoked":
+                turns.revoke()
+            elif meanwhile == "session ended":
+                client.sessions.end_all(LossReason.SESSION_ENDED)
+            elif meanwhile == "other lease released":
+                other.release_soon()
+            await world.advance(PAUSE_S)
+            if meanwhile == "session idle":
+                await (await held(world, "third", LEASE_S)).release()
+        await turns.check(waiter, MAY_END.get(meanwhile))
+        assert meanwhile in MAY_END or not world.cluster.of(Op.ABANDON)
+        await other.release()
+
+    at_every_line(tell)
+
+
+@pytest.mark.shows("I8")
+def test_the_caller_takes_a_revoked_grant_in_the_middle_of_a_renewal() -> None:
+    async def tell(turns: Turns) -> None:
+        other = await held(turns.world, "other", LEASE_S)
+        request, waiter = turns.acquisition()
+        hand_over = request._hand_over
+
+        def hand_over_later() -> None:
+            del request._hand_over
+            turns.to_loop()
+            hand_over()
+
+        request._hand_over = hand_over_later  # type: ignore[method-assign]
+        with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
+            turns.revoke()
+            await turns.advance_with_a_switch(PAUSE_S)
+        await turns.check(waiter, LossReason.REVOKED)
+        await other.release()
+
+    at_every_line(tell)
+
+
+def test_the_session_lives_on_while_the_caller_waits_for_its_name() -> None:
+    async def tell(world: World) -> None:
+        turns = Turns(world, 0)
+        await (await held(world, "other", LEASE_S)).release()
+        assert await world.aio.acquire("job", lease_time=1.5 * LEASE_S)
+        request, waiter = turns.acquisition()
+        with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
+            assert not waiter.done
+        await turns.check(waiter, None)
+        assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
+
+    story(tell)
+
+
+def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
+    async def tell(turns: Turns) -> None:
+        world = turns.world
+        lease, released = await held(world, "job", LEASE_S), turns.acquisition()[1]
+        with turns.caller(partial(lease._begin_release, Outcome.COMPLETED, released), turns.tracer(CLIENT, turns.to_loop)):
+            other = await held(world, "other", LEASE_S)
+        await world.advance(2 * LEASE_S)
+        assert await other.release()
+
+    at_every_line(tell)
+
+
+def test_a_release_in_the_middle_of_the_first_timers_leaves_none() -> None:
+    async def tell(turns: Turns) -> None:
+        world, client = turns.world, turns.client
+        await (await held(world, "other", LEASE_S)).release()
+        request, waiter = turns.acquisition()
+        released = turns.acquisition()[1]
+
+        def work() -> None:
+            client.dispatcher.start(request, waiter)
+            turns.to_loop()
+            Lease(client, waiter.take()[0])._begin_release(Outcome.COMPLETED, released)
+
+        with turns.caller(work, None):
+            await turns.advance_with_a_switch(0.5)
+        await world.advance(0.5)
+        assert released.take() is True
+        assert world.counts() == {}
+
+    at_every_line(tell)
