@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import random
 import socket
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from itertools import islice
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
@@ -22,6 +24,7 @@ from bench.build import run_load
 from bench.group import greet, read_frame, running_echo, running_group
 from bench.peers.users import in_threads
 from bench.report import columns
+from tenure.cluster.client import IoThread
 from tenure.cluster.platform.processes import SWITCH
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -33,6 +36,7 @@ KILLS = 21
 ROUNDS = 5
 MILLIONS = 5
 WATCH_S = 40.0
+WATCHES_MAX = 5
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -71,13 +75,24 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
             lease = coordinator.acquire(f"job-{caller}")
             return lease is not None and lease.release()
 
-        rates = {
-            threads: median(2 * in_threads(pair, threads, 1.0)["per_s"] for _ in range(ROUNDS)) for threads in (1, 16)
-        }
-    show(
-        "an embedded group of one",
-        columns(("threads", "op/s"), [[str(threads), f"{rate:,.0f}"] for threads, rate in rates.items()]),
-    )
+        io = IoThread()
+
+        def two_hand_overs(caller: int) -> int:
+            """No lease: to an event loop on another thread and back, as each operation goes."""
+            done = threading.Lock()
+            done.acquire()
+            for _ in range(2):
+                io.call(done.release)
+                done.acquire()
+            return 1
+
+        rows = []
+        for threads in (1, 16):
+            rounds = [[2 * in_threads(run, threads, 1.0)["per_s"] for run in (pair, two_hand_overs)] for _ in range(ROUNDS)]
+            rates = [f"{median(each):,.0f}" for each in zip(*rounds, strict=True)]
+            rows.append([str(threads), *rates, f"{median(ours / bare for ours, bare in rounds):.2f}"])
+        io.stop()
+    show("an embedded group of one", columns(("threads", "op/s", "bare hand-overs/s", "ratio"), rows))
 
 
 def worked_s(process: int) -> float:
@@ -86,7 +101,7 @@ def worked_s(process: int) -> float:
 
 
 def pings_ms(address: str, clock: Callable[[], float] = time.perf_counter, *, node: bool) -> list[float]:
-    """How long each answer took, the longest last. The event loop answers a ping by itself."""
+    """How long each answer took. The event loop answers a ping by itself."""
     host, port = address.split(":")
     ping, took_ms, until = frame(pack([1, 0, [int(Op.PING)]])), [], time.perf_counter() + WATCH_S
     with socket.create_connection((host, int(port)), WATCH_S) as connection:
@@ -99,13 +114,14 @@ def pings_ms(address: str, clock: Callable[[], float] = time.perf_counter, *, no
                 pass  # A push.
             took_ms.append(1000 * (clock() - begun))
             time.sleep(0.001)
-    return sorted(took_ms)
+    return took_ms
 
 
 def resident_bytes(process: int, field: str = "VmRSS") -> int:
     return 1024 * int(Path(f"/proc/{process}/status").read_text().partition(f"{field}:")[2].split()[0])
 
 
+@pytest.mark.timeout(360)
 def test_five_million_leases(show: Show) -> None:
     with running_echo() as (echo, _), running_group() as group, tenure.connect(group.endpoints) as coordinator:
         leader, term = group.leader(), coordinator.status().term
@@ -122,26 +138,30 @@ def test_five_million_leases(show: Show) -> None:
                 0
             ].held
             note_memory(f"{held:,} leases")
-        log = group.log(leader)
+        log, listing, listed, snapshots = group.log(leader), coordinator.leases(), 0, 0
+        renewals: list[float] = []
+        watchers = {
+            "raft leader": partial(pings_ms, leader, node=True),
+            "the work of its loop meanwhile": partial(pings_ms, leader, partial(worked_s, process), node=True),
+            "idle echo": partial(pings_ms, echo, node=False),
+        }
+        took_ms: dict[str, list[float]] = {name: [] for name in watchers}
         with ProcessPoolExecutor(4, get_context("spawn")) as pool:
-            load = pool.submit(run_load, leader, 1, 512, [("acquire", 100), ("renew", int(1000 * WATCH_S))])
-            pings = {
-                "raft leader": pool.submit(pings_ms, leader, node=True),
-                "the work of its loop meanwhile": pool.submit(pings_ms, leader, partial(worked_s, process), node=True),
-                "idle echo": pool.submit(pings_ms, echo, node=False),
-            }
-            listed = next(
-                (number for number, _ in enumerate(coordinator.leases()) if number % 1000 == 0 and load.done()), held
-            )
+            # A snapshot is due when the log has grown enough. How long that takes depends on the machine.
+            while not (snapshots and listed):
+                assert len(renewals) < WATCHES_MAX, f"{snapshots} snapshots, {listed} leases listed"
+                load = pool.submit(run_load, leader, 1, 512, [("acquire", 100), ("renew", int(1000 * WATCH_S))])
+                pings = {name: pool.submit(watcher) for name, watcher in watchers.items()}
+                while not load.done() and (count := len(list(islice(listing, 1000)))):
+                    listed += count
+                renewals.append(load.result()[1].ops_per_s)
+                took_ms = {name: sorted(took_ms[name] + each.result()) for name, each in pings.items()}
+                snapshots = group.log(leader).removeprefix(log).count("snapshot.saved")
         note_memory("after the load")
-        snapshots = group.log(leader).removeprefix(log).count("snapshot.saved")
         assert coordinator.status().term == term
     show("bytes of the raft leader for each lease", columns(("", "now", "at most"), memory))
-    rows = [
-        [name, *(f"{each.result()[int(at * (len(each.result()) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))]
-        for name, each in pings.items()
-    ]
+    rows = [[name, *(f"{each[int(at * (len(each) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))] for name, each in took_ms.items()]
     show(
-        f"pings during {load.result()[1].ops_per_s:,.0f} renewals a second, {snapshots} snapshots and a listing of {listed:,} leases",
+        f"pings during {median(renewals):,.0f} renewals a second, {snapshots} snapshots and a listing of {listed:,} leases",
         columns(("ms", "p50", "p99", "p99.9", "max"), rows),
     )

@@ -103,6 +103,7 @@ def main() -> None:
                 say(f"starting {system}", sys.stderr)
                 (temporary / system).mkdir()
                 leaders[system] = stack.enter_context(SYSTEMS[system](temporary / system))
+            leaders["tenure-auto-extend"] = leaders["tenure"]
         except install.CannotInstall as reason:
             raise SystemExit(f"python -m bench.peers: {reason}") from None
         about["servers"] = ", ".join(version(system, leaders[system]) for system in peers)

@@ -12,6 +12,7 @@ from bench.report import ROOT
 PAGE = ROOT / "docs" / "performance.md"
 IMAGES = ROOT / "docs" / "images"
 BUSY_LOAD = 0.7
+OURS = ("tenure", "tenure-fsync")
 
 Figures = dict[str, float]
 Results = dict[str, dict[str, list[Figures | None]]]
@@ -26,6 +27,7 @@ THREADS = {
 }
 TASKS = {**THREADS, "redis": "Redis, `Lock` of redis.asyncio", "etcd": "etcd, `Lock` of aetcd"}
 del TASKS["zookeeper"]
+ONE_THREAD = {**THREADS, "tenure-auto-extend": "tenure with `auto_extend`", "relay": "relay, no lock: two messages on a plain socket"}
 SERVERS = {
     "tenure": "tenure",
     "tenure-fsync": "tenure with fsync",
@@ -49,7 +51,7 @@ class Group:
 
 
 GROUPS = (
-    Group("1 thread", "users", ("threads", "1"), THREADS),
+    Group("1 thread", "users", ("threads", "1"), ONE_THREAD),
     Group("16 threads", "users", ("threads", "16"), THREADS),
     Group("1 task", "users", ("tasks", "1"), TASKS),
     Group("16 tasks", "users", ("tasks", "16"), TASKS),
@@ -78,7 +80,7 @@ def table(group: Group, results: Results) -> str:
         rounds = measured.get(system, [])
         if not any(rounds):
             continue
-        ratios = ["", ""] if system.startswith("tenure") else [ratio(measured[own], rounds) for own in ("tenure", "tenure-fsync")]
+        ratios = ["", ""] if system in OURS else [ratio(measured[own], rounds) for own in OURS]
         cells = [name, f"{middle(rounds, 'per_s'):,.0f}", f"{middle(rounds, 'p50_us') / 1000:.3g} ms", *ratios]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
@@ -143,7 +145,7 @@ def draw(file: str, groups: Sequence[Group], results: Results) -> None:
         systems = [system for system in group.names if any(results[group.title].get(system, []))]
         rates = [middle(results[group.title][system], "per_s") for system in systems]
         colors = ["#388bfd" if system.startswith("tenure") else "#8b949e" for system in systems]
-        bars = plot.barh([SERVERS[system] for system in systems], rates, color=colors, height=0.7)
+        bars = plot.barh([SERVERS.get(system, group.names[system]).replace("`", "") for system in systems], rates, color=colors, height=0.7)
         plot.bar_label(bars, [f"{rate:,.0f}" for rate in rates], padding=4, color=grey, fontsize=9)
         plot.set_title(group.title, loc="left", fontsize=10, fontweight="bold")
         plot.margins(x=0.15)

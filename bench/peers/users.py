@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import sys
 import threading
 import time
@@ -36,8 +37,10 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
     """A function that runs the work once under the lock of this caller."""
     host, port = address.split(":")
     if system.startswith("tenure"):
-        elector = tenure.LeaderElector(tenure.connect(address))
+        elector = tenure.LeaderElector(tenure.connect(address), tenure.ElectionOptions(auto_extend=system == "tenure-auto-extend"))
         return lambda caller: elector.run_if_leader(f"job-{caller}", work)
+    if system == "relay":
+        return two_messages(socket.create_connection((host, int(port))))
     lock: Callable[[int], Any]
     if system == "redis":
         import redis
@@ -60,6 +63,18 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
     def run(caller: int) -> int:
         with lock(caller):
             return work()
+
+    return run
+
+
+def two_messages(connection: socket.socket) -> Callable[[int], int]:
+    """The least that one caller can do for a lock: one message for the acquisition, and one for the release."""
+
+    def run(caller: int) -> int:
+        for _ in range(2):
+            connection.sendall(bytes(64))
+            connection.recv(64, socket.MSG_WAITALL)
+        return work()
 
     return run
 
