@@ -274,7 +274,7 @@ class AcquireRequest(Request):
         """The grant under this id is of no use. Give it back, and acquire again with another id."""
         for name in self.spec.names:
             # One request for each name, so that all of them are sent before the new acquisition.
-            self._give_back([name], None)
+            self._give_back([name], self.session)
         self._acq_id, self.unknown = self._dispatcher.new_id(), False
         self._ask()
 

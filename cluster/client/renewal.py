@@ -211,15 +211,15 @@ class Session:
 
     def attach(self, lease: LeaseState) -> None:
         """From any thread. ``watch`` must follow."""
+        if not self.leases:
+            # The grant also renewed the session. That may have been a while ago. Not in ``watch``: by then the lease may be extended.
+            self.renewed_at = max(self.renewed_at, counted_from(lease.own_deadline, self.lease_ms))
         lease.session = self
         self.leases[lease] = None
 
     def watch(self, lease: LeaseState) -> None:
         """Set the timers that an attached lease needs."""
-        if self._timer is None and self._renewal is None:
-            # The grant also renewed the session. That may have been a while ago.
-            self.renewed_at = max(self.renewed_at, counted_from(lease.own_deadline, self.lease_ms))
-            self._arm_renewal()
+        self._arm_renewal()
         if self._loss_timer is not None and lease.deadline() < self._loss_at:
             # The timer was set for leases that were extended beyond the session's own deadline.
             self._loss_timer.cancel()

@@ -19,9 +19,10 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.client import Lease, arguments, renewal
+from tenure.cluster.client import AsyncLease, Lease, arguments, renewal
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.results import ThreadWaiter
+from tenure.cluster.client.values import Extended
 from tenure.cluster.errors import LossReason
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Outcome
@@ -101,9 +102,20 @@ class Turns:
             done.result(10)
 
     def acquisition(self) -> tuple[AcquireRequest, ThreadWaiter]:
-        spec = arguments.acquire_spec((b"job",), LEASE_S, 2 * LEASE_S, 1, 0, True, None, None, b"me")
+        spec = arguments.acquire_spec((b"job",), LEASE_S, 10 * LEASE_S, 1, 0, True, None, None, b"me")
         with patch("tenure.cluster.client.results._blocked_loop_reported", True):
             return AcquireRequest(self.client.sessions, spec, 5.0), ThreadWaiter(self.client.dispatcher.wake_soon)
+
+    def acquire_up_to_the_grant(self, request: AcquireRequest, waiter: ThreadWaiter) -> None:
+        """The loop has its turn after the reply was read, and before the lease is attached."""
+
+        def later() -> None:
+            del request._hand_over
+            self.to_loop()
+            request._hand_over()
+
+        request._hand_over = later  # type: ignore[method-assign]
+        self.client.dispatcher.start(request, waiter)
 
     def revoke(self) -> None:
         """Revoke the caller's lease if it has one. The push is lost."""
@@ -166,21 +178,44 @@ def test_the_caller_takes_a_revoked_grant_in_the_middle_of_a_renewal() -> None:
     async def tell(turns: Turns) -> None:
         other = await held(turns.world, "other", LEASE_S)
         request, waiter = turns.acquisition()
-        hand_over = request._hand_over
-
-        def hand_over_later() -> None:
-            del request._hand_over
-            turns.to_loop()
-            hand_over()
-
-        request._hand_over = hand_over_later  # type: ignore[method-assign]
-        with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
+        with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
             turns.revoke()
             await turns.advance_with_a_switch(PAUSE_S)
         await turns.check(waiter, LossReason.REVOKED)
         await other.release()
 
     at_every_line(tell)
+
+
+def test_a_grant_that_is_given_back_is_freed_even_after_a_long_outage() -> None:
+    async def tell(world: World) -> None:
+        turns = Turns(world, 0)
+        leases = [await held(world, name, LEASE_S) for name in ("other", "revoked")]
+        request, waiter = turns.acquisition()
+        with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
+            world.cluster.apply([int(Op.REVOKE), b"revoked", None, False])
+            await world.advance(PAUSE_S)
+            world.nodes_leave()
+        await world.advance(3 * LEASE_S)
+        world.nodes_return(stood_s=3 * LEASE_S)
+        await turns.check(waiter, None)
+        for lease in leases:
+            await lease.release()
+
+    story(tell)
+
+
+def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> None:
+    async def tell(world: World) -> None:
+        turns = Turns(world, 0)
+        await (await held(world, "other", LEASE_S)).release()
+        request, waiter = turns.acquisition()
+        with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
+            assert isinstance(await AsyncLease(turns.client, waiter.take()[0]).extend(3 * LEASE_S), Extended)
+        await world.advance(2 * LEASE_S)
+        await turns.check(waiter, None)
+
+    story(tell)
 
 
 def test_the_session_lives_on_while_the_caller_waits_for_its_name() -> None:
