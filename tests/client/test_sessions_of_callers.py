@@ -21,6 +21,7 @@ import pytest
 
 from tenure.cluster.client import AsyncLease, Lease, arguments, renewal
 from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.request import RequestState
 from tenure.cluster.client.results import ThreadWaiter
 from tenure.cluster.client.values import Extended
 from tenure.cluster.errors import LossReason
@@ -213,6 +214,20 @@ def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> No
         with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
             assert isinstance(await AsyncLease(turns.client, waiter.take()[0]).extend(3 * LEASE_S), Extended)
         await world.advance(2 * LEASE_S)
+        await turns.check(waiter, None)
+
+    story(tell)
+
+
+def test_a_grant_that_the_io_thread_reads_for_the_caller_is_renewed() -> None:
+    """So it goes with TLS, within one process, and while other callers use the connection."""
+
+    async def tell(world: World) -> None:
+        turns = Turns(world, 0)
+        await (await held(world, "other", LEASE_S)).release()
+        request, waiter = turns.acquisition()
+        turns.client.dispatcher.start(request, waiter)
+        assert request.state is RequestState.ASKED
         await turns.check(waiter, None)
 
     story(tell)
