@@ -6,9 +6,8 @@ import functools
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tenure.cluster._wire import is_valid_name
 from tenure.cluster.errors import UsageError
@@ -35,8 +34,7 @@ TIMEOUT_MIN_S: Final = 0.001
 TIMEOUT_MAX_S: Final = 24 * 3600.0
 
 
-@dataclass(slots=True)
-class AcquireSpec:
+class AcquireSpec(NamedTuple):
     """The checked arguments of an acquisition. Times are in milliseconds. ``acquire`` has one name."""
 
     names: tuple[bytes, ...]
@@ -230,7 +228,7 @@ def acquire_spec(
 ) -> AcquireSpec:
     """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
     try:
-        numbers = _checked_before(lease_time, wait_time, leaders, min_lease_time, auto_extend)
+        numbers = checked_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
     except TypeError:
         # Something unhashable, which is refused there.
         numbers = grant_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
@@ -251,7 +249,7 @@ def grant_numbers(
 
 
 # A program acquires with few different numbers, again and again. ``typed``: True is not 1.
-_checked_before = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
+checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
 
 
 def watch_spec(prefixed: object, after: object, extended: object) -> tuple[bytes, int | None, bool]:

@@ -8,27 +8,33 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
+from tenure.cluster._client import OrdinaryCalls
 from tenure.cluster.client import arguments
+from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.dispatcher import Call, Dispatcher
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.held_leases import HeldLeases
 from tenure.cluster.client.io_thread import IoThread, on_io_thread
+from tenure.cluster.client.lease_requests import ReleaseRequest
+from tenure.cluster.client.lease_state import LeaseState
 from tenure.cluster.client.operations import Operation
-from tenure.cluster.client.ordinary import use_compiled_form
 from tenure.cluster.client.renewal import Sessions
-from tenure.cluster.client.results import TaskWaiter, ThreadWaiter
+from tenure.cluster.client.results import TaskWaiter, ThreadWaiter, Waiter
 from tenure.cluster.client.shutdown import FLUSH_S, Shutdown
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.errors import UsageError
+from tenure.cluster.errors import LossReason, UsageError
 from tenure.cluster.platform.env import default_node_id, process_id
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.processes import can_meet, own_mark
+from tenure.cluster.protocol.codes import Outcome
 from tenure.cluster.protocol.limits import NODE_ID_MAX_BYTES
 
 TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
+# Reasons for which a release is still worth waiting for: it frees the name early.
+_WORTH_RELEASING: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -41,6 +47,7 @@ class Client:
         timeout_s: how long finding out what happened may take, where a verb has no timeout of its own.
         node_id: what people see of this process, where a verb names no other.
         alive: whether the client can still answer.
+        ordinary: the compiled form of ordinary calls, if it is in use: see ``ordinary.py``.
     """
 
     def __init__(
@@ -62,13 +69,13 @@ class Client:
         self._id = env.entropy(16)
         self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         self.held = HeldLeases(self.dispatcher)
-        use_compiled_form(self.dispatcher, self.held)
         self.sessions = Sessions(self.dispatcher, self.held, self.node_id)
         self.registrations = Registrations(self.dispatcher)
         self.dispatcher.listeners = (self.sessions, self.held, self.registrations)
         self.witness = Witness(env, self.dispatcher)
         self.shutdown = shutdown(self.sessions, self.registrations, io, at_close)
         self.alive = self.shutdown.alive
+        self.ordinary: OrdinaryCalls | None = None
 
     def let_others_watch(self, cluster_id: bytes) -> None:
         """See ``connect.watched``."""
@@ -120,6 +127,49 @@ class Client:
     def timeout(self, timeout: object) -> float:
         """The timeout that a verb was given, or the client's. Raises UsageError for a bad one."""
         return self.timeout_s if timeout is None else arguments.timeout_s(timeout)
+
+    def acquisition(
+        self,
+        name: object,
+        lease_time: object,
+        wait_time: object,
+        max_leaders: object,
+        min_lease_time: object,
+        auto_extend: object,
+        metadata: object,
+        node_id: object,
+        timeout: object,
+    ) -> AcquireRequest:
+        """The request for one name, not yet begun. Raises UsageError for a bad argument, and as ``check_open``."""
+        spec = arguments.acquire_spec(
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, self.node_id
+        )
+        self.check_open("acquire")
+        return AcquireRequest(self.sessions, spec, self.timeout(timeout))
+
+    def release(self, lease: LeaseState, outcome: Outcome) -> bool:
+        """See ``Lease.release``."""
+        self.check_blocking()
+        waiter = ThreadWaiter(self.dispatcher.wake_soon)
+        reason = self.begin_release(lease, outcome, waiter)
+        return reason is not None and bool(waiter.wait(self.alive)) and reason != LossReason.REVOKED
+
+    def begin_release(self, lease: LeaseState, outcome: Outcome, waiter: Waiter | None) -> str | None:
+        """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
+        dispatcher = self.dispatcher
+        outcome, until = Outcome(outcome), lease.deadline()
+        try:
+            reason = lease.give_back()
+            if reason is None or dispatcher.stopped:
+                return None
+            worth_it = reason in _WORTH_RELEASING
+            dispatcher.start(ReleaseRequest(dispatcher, self.held, lease, until, outcome, self.timeout_s), waiter if worth_it else None)
+            return reason if worth_it else None
+        except BaseException:
+            # Ctrl-C may come after the lease was given back and before the request was sent. A second request does no harm.
+            if lease.given_back:
+                dispatcher.start(ReleaseRequest(dispatcher, self.held, lease, until, outcome, self.timeout_s), None)
+            raise
 
     def run(self, call: Call) -> Any:
         """Begin a call and block until its result is there. An interrupted call leaves nothing behind."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from types import MethodType
 from typing import Any, Final, Protocol
 
+from tenure.cluster._client import NodeConnectionFields
 from tenure.cluster.client.request import Request
 from tenure.cluster.platform.ports import Connection, Env, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
@@ -85,7 +86,7 @@ class SentLog:
         return self._times[index] if index >= 0 else None
 
 
-class NodeConnection:
+class NodeConnection(NodeConnectionFields):
     """Takes over an open connection. ``address`` is where the client connected, ``node_id`` the node's own id."""
 
     def __init__(self, env: Env, stream: Connection, welcome: Welcome, address: str, owner: ConnectionOwner) -> None:

@@ -16,6 +16,7 @@ from tenure.cluster.client.lease import AsyncLease, Lease
 from tenure.cluster.client.lease_history import HistoryListing, LeasePeriod
 from tenure.cluster.client.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.cluster.client.members import AsyncMembers, Members
+from tenure.cluster.client.ordinary import use_compiled_form
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.schedules import AsyncSchedules, Schedules
 from tenure.cluster.client.shutdown import Shutdown
@@ -68,9 +69,10 @@ class Coordinator(CandidateVerbs):
             end_cleanly_on_term()
             io = io if io is not None else IoThread()
             env = io.env
-        super().__init__(
-            Client(env, connector, timeout_s=timeout_s, node_id=node_id, role=role, io=io, at_close=at_close, shutdown=self._shutdown_type)
-        )
+        shutdown = self._shutdown_type
+        client = Client(env, connector, timeout_s=timeout_s, node_id=node_id, role=role, io=io, at_close=at_close, shutdown=shutdown)
+        use_compiled_form(client)
+        super().__init__(client)
 
     @property
     def aio(self) -> AsyncCoordinator:
@@ -129,13 +131,9 @@ class Coordinator(CandidateVerbs):
             ProtocolError: the other side does not speak this protocol.
         """
         client = self._client
-        spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, client.node_id
-        )
-        client.check_open("acquire")
-        if arguments.flag(same_max_leaders, "same_max_leaders"):
+        request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
+        if same_max_leaders is not False and arguments.flag(same_max_leaders, "same_max_leaders"):
             _check_limit(name, max_leaders, self._ask(operations.limits(name), timeout))
-        request = AcquireRequest(client.sessions, spec, client.timeout(timeout))
         try:
             leases = client.run(request)
             if same_max_leaders:
@@ -403,13 +401,9 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
         client = self._client
-        spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, client.node_id
-        )
-        client.check_open("acquire")
-        if arguments.flag(same_max_leaders, "same_max_leaders"):
+        request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
+        if same_max_leaders is not False and arguments.flag(same_max_leaders, "same_max_leaders"):
             _check_limit(name, max_leaders, await self._ask(operations.limits(name), timeout))
-        request = AcquireRequest(client.sessions, spec, client.timeout(timeout))
         try:
             leases = await client.run_async(request)
             if same_max_leaders:

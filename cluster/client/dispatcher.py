@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence, Sized
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
+from tenure.cluster._client import DispatcherFields
 from tenure.cluster.client.connection import NodeConnection, checked_reply
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.deadlines import Deadlines
@@ -87,7 +88,7 @@ class OpenCall(Protocol):
     def close(self) -> None: ...
 
 
-class Dispatcher(LinkOwner):
+class Dispatcher(DispatcherFields, LinkOwner):
     """The requests of one client.
 
     Attributes:

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
+from tenure.cluster._client import LeaderLinkFields
 from tenure.cluster.client.connection import NodeConnection
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.leader_search import LeaderSearch
@@ -66,7 +67,7 @@ class LinkOwner(Protocol):
         """Called a few times a second, while the link is needed."""
 
 
-class LeaderLink:
+class LeaderLink(LeaderLinkFields):
     """One client's connection to the raft leader.
 
     Attributes:

@@ -10,17 +10,14 @@ from types import TracebackType
 from tenure.cluster.client import arguments, replies
 from tenure.cluster.client.client import Client
 from tenure.cluster.client.handover import ExportRequest
-from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
+from tenure.cluster.client.lease_requests import ExtendRequest, VerifyRequest
 from tenure.cluster.client.lease_state import Confidence, LeaseState, LostEvent
-from tenure.cluster.client.results import TaskWaiter, ThreadWaiter, Waiter
+from tenure.cluster.client.results import TaskWaiter
 from tenure.cluster.client.values import ExtendOutcome
 from tenure.cluster.errors import CoordinationError, LeaseLostError, LossReason, UsageError
 from tenure.cluster.protocol.codes import Outcome
 
 logger = logging.getLogger(__name__)
-
-# Reasons for which a release is still worth waiting for: it frees the name early.
-_WORTH_RELEASING = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 
 def outcome_of(error: BaseException | None) -> Outcome:
@@ -136,25 +133,7 @@ class Handle:
             UsageError: called in a forked child.
         """
         self._client.check_process()
-        self._begin_release(outcome, None)
-
-    def _begin_release(self, outcome: Outcome, waiter: Waiter | None) -> str | None:
-        """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
-        state, client = self._state, self._client
-        outcome, until = outcome if type(outcome) is Outcome else Outcome(outcome), state.deadline()
-        try:
-            reason = state.give_back()
-            if reason is None or client.dispatcher.stopped:
-                return None
-            worth_it = reason in _WORTH_RELEASING
-            request = ReleaseRequest(client.dispatcher, client.held, state, until, outcome, client.timeout_s)
-            client.dispatcher.start(request, waiter if worth_it else None)
-            return reason if worth_it else None
-        except BaseException:
-            # Ctrl-C may come after the lease was given back and before the request was sent. A second request does no harm.
-            if state.given_back:
-                client.dispatcher.start(ReleaseRequest(client.dispatcher, client.held, state, until, outcome, client.timeout_s), None)
-            raise
+        self._client.begin_release(self._state, outcome, None)
 
     def _unreleased(self, error: CoordinationError) -> None:
         """Log that a release is not confirmed. The body of the ``with`` block has ended, and its own outcome counts."""
@@ -251,10 +230,7 @@ class Lease(Handle):
                 until the lease could have expired by itself.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
-        self._client.check_blocking()
-        waiter = ThreadWaiter(self._client.dispatcher.wake_soon)
-        reason = self._begin_release(outcome, waiter)
-        return reason is not None and bool(waiter.wait(self._client.alive)) and reason != LossReason.REVOKED
+        return self._client.release(self._state, outcome)
 
     def __enter__(self) -> Lease:
         enter(self)
@@ -315,7 +291,7 @@ class AsyncLease(Handle):
         """Begin a release, whether or not you await the returned future. Its value: whether the cluster freed the name."""
         self._client.check_process()
         waiter = self._release_waiter(outcome)
-        if self._begin_release(outcome, waiter) is None:
+        if self._client.begin_release(self._state, outcome, waiter) is None:
             waiter.settle(False, None)
         return waiter.future
 

@@ -58,7 +58,7 @@ class LeaseSet(tuple[Lease, ...]):
         for lease in self:
             waiter = ThreadWaiter()
             try:
-                reason = lease._begin_release(outcome, waiter)
+                reason = client.begin_release(lease._state, outcome, waiter)
             except BaseException:
                 # Ctrl-C: release the remaining leases, too.
                 _release_soon(self, outcome)

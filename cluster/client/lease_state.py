@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Literal, Protocol
 
+from tenure.cluster._client import LeaseFields
 from tenure.cluster.errors import LossReason
 from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.limits import CLOCK_DRIFT
@@ -74,7 +75,7 @@ class LeaseOwner(Protocol):
         """A look at the clock found that the lease is over."""
 
 
-class LeaseState:
+class LeaseState(LeaseFields):
     """One granted lease. ``Lease`` and ``AsyncLease`` are views of it.
 
     Attributes:
@@ -89,29 +90,7 @@ class LeaseState:
         given_back: the holder has released it, or was never reached.
     """
 
-    __slots__ = (
-        "acq_id",
-        "auto_extend",
-        "callbacks",
-        "detail",
-        "given_back",
-        "lease_ms",
-        "longest_ms",
-        "name",
-        "node_id",
-        "own_deadline",
-        "owner",
-        "reason",
-        "renew",
-        "renewed_at",
-        "session",
-        "slot",
-        "timer",
-        "token",
-        "told",
-        "warned",
-        "warnings",
-    )
+    __slots__ = ()
 
     def __init__(
         self, owner: LeaseOwner, name: bytes, acq_id: bytes, token: int, slot: int, node_id: bytes, lease_ms: int, auto_extend: bool

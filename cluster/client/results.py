@@ -10,12 +10,13 @@ import contextlib
 import logging
 import sys
 import threading
-from _thread import allocate_lock
+from _thread import LockType, allocate_lock
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
+from tenure.cluster._client import ThreadWaiterFields
 from tenure.cluster.errors import Indeterminate
 
 logger = logging.getLogger(__name__)
@@ -78,7 +79,7 @@ def _at_once(work: Callable[[], object]) -> None:
     work()
 
 
-class ThreadWaiter:
+class ThreadWaiter(ThreadWaiterFields):
     """A blocked thread.
 
     Attributes:
@@ -88,14 +89,13 @@ class ThreadWaiter:
         soon: ``Dispatcher.wake_soon``, if the thread waits for just this one request. Only then it ``reads``.
     """
 
-    __slots__ = ("_error", "_lock", "_soon", "_value", "done", "reads")
+    __slots__ = ()
 
     def __init__(self, soon: Callable[[Callable[[], object]], object] = _at_once) -> None:
         report_blocked_loop()
         self._soon = soon
         self.reads = soon is not _at_once
-        self._lock = allocate_lock()
-        self._lock.acquire()
+        self._lock: LockType | None = None
         self._value: Any = None
         self._error: BaseException | None = None
         self.done = False
@@ -104,7 +104,8 @@ class ThreadWaiter:
         self._value = value
         self._error = error
         self.done = True
-        self._soon(self._lock.release)
+        if self._lock is not None:
+            self._soon(self._lock.release)
         return True
 
     def wait(self, alive: Callable[[], bool]) -> Any:
@@ -115,7 +116,7 @@ class ThreadWaiter:
             Indeterminate: not alive.
         """
         # Signals interrupt the lock without a timeout. The timeout is only for a dead I/O thread.
-        while not self.done and not self._lock.acquire(timeout=ALIVE_CHECK_S):
+        while not self.patience(ALIVE_CHECK_S):
             if not alive() and not self.done:
                 raise Indeterminate("the client's I/O thread has ended", "close the coordinator, and report this", retryable=False)
         return self.take()
@@ -127,8 +128,13 @@ class ThreadWaiter:
         return self._value
 
     def patience(self, limit_s: float) -> bool:
-        """Block for at most ``limit_s`` seconds. Returns whether the result came in this time. You may call this again."""
-        return self._lock.acquire(timeout=limit_s)
+        """Block for at most ``limit_s`` seconds. Returns whether the result is there. You may call this again."""
+        if self._lock is None:
+            lock = allocate_lock()
+            lock.acquire()
+            # Before the look at ``done``, so that ``finish`` either comes before that look or finds the lock.
+            self._lock = lock
+        return self.done or self._lock.acquire(timeout=limit_s)
 
 
 class _Bridge:

@@ -133,7 +133,8 @@ class SharedConnection(Receiver):
     def __init__(self, env: Env, hello: Hello, plain: SocketConnection) -> None:
         super().__init__(env, hello)
         self._env = env
-        self._socket = SharedSocket(plain.plain_socket.fileno())
+        self._socket = SharedSocket(plain.plain_socket.fileno(), self._catch_up_soon)
+        self.ask = self._socket.ask  # type: ignore[method-assign]
         release_after_fork(self)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.poller, self._readable)
@@ -148,13 +149,10 @@ class SharedConnection(Receiver):
     def fileno(self) -> int:
         return self._socket.fd
 
-    def ask(self, waiting: dict[int, Any], number: int, request: object, frame: bytes, timeout_ms: int) -> bytes | None:
-        payload = self._socket.ask(waiting, number, request, frame, timeout_ms)
-        if self._socket.behind:
-            # The loop may be closed by now.
-            with contextlib.suppress(RuntimeError):
-                self._env.call_from_thread(self._catch_up)
-        return payload
+    def _catch_up_soon(self) -> None:
+        # The loop may be closed by now.
+        with contextlib.suppress(RuntimeError):
+            self._env.call_from_thread(self._catch_up)
 
     def _catch_up(self) -> None:
         self.write(b"")

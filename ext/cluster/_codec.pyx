@@ -1,24 +1,7 @@
 # cython: auto_pickle=False, autotestdict=False
 """Encodes and decodes small messages of the usual types, as msgpack does but more quickly. ``protocol/codec.py`` uses it."""
 
-cimport cython
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.pythread cimport PyThread_get_thread_ident
-from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
-from libc.string cimport memcpy
-
-from cluster._cursor cimport Cursor, load_u32, read_array, read_uint, write_big, write_uint
-
-include "constants.pxi"
-
-cdef extern from "Python.h":
-    long long PyLong_AsLongLongAndOverflow(object value, int *overflow) except? -1
-    const char *PyUnicode_AsUTF8AndSize(object value, Py_ssize_t *size) except NULL
-
-cdef enum:
-    ROOM = 1024
-    HEAD_MAX = 9
-    DEPTH_MAX = 4
+include "_small_messages.pxi"
 
 
 def encode(value):
@@ -31,79 +14,9 @@ def encode(value):
     return None if end == NULL else PyBytes_FromStringAndSize(<char *>buffer, end - buffer)
 
 
-cdef uint8_t *put(object value, uint8_t *at, uint8_t *end, int depth) except? NULL:
-    """Write a value. Returns the byte behind it, or NULL."""
-    cdef int overflow = 0
-    cdef long long number
-    cdef Py_ssize_t size
-    cdef const char *text
-    if end - at < HEAD_MAX:
-        return NULL
-    if value is None:
-        return write_big(at, 0xc0, 1)
-    if value is True or value is False:
-        return write_big(at, 0xc3 if value else 0xc2, 1)
-    if isinstance(value, int):
-        number = PyLong_AsLongLongAndOverflow(value, &overflow)
-        return NULL if overflow or number < 0 else write_uint(at, <uint64_t>number)
-    if type(value) is bytes:
-        text = PyBytes_AS_STRING(value)
-        size = PyBytes_GET_SIZE(value)
-        at = write_big(at, 0xc400 + size, 2) if size < 256 else write_big(at, 0xc50000 + size, 3)
-    elif type(value) is str and value.isascii():
-        text = PyUnicode_AsUTF8AndSize(value, &size)
-        at = write_big(at, 0xa0 + size, 1) if size < 32 else write_big(at, 0xd900 + size, 2)
-        if size > 255:
-            return NULL
-    elif (type(value) is tuple or type(value) is list) and len(value) < 16 and depth < DEPTH_MAX:
-        at = write_big(at, 0x90 + len(value), 1)
-        for element in value:
-            at = put(element, at, end, depth + 1)
-            if at == NULL:
-                return NULL
-        return at
-    else:
-        return NULL
-    if size > end - at:
-        return NULL
-    memcpy(at, text, size)
-    return at + size
-
-
 def decode(data):
     """The value of these bytes, if it has only short lists, unsigned numbers and flags, as replies to acquire, extend and release do.
 
     None for everything else, which it leaves to msgpack.
     """
     return whole(<const uint8_t *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)) if type(data) is bytes else None
-
-
-cdef object whole(const uint8_t *at, Py_ssize_t size):
-    cdef Cursor c
-    c.at = at
-    c.end = at + size
-    value = take(&c, 0)
-    return value if c.at == c.end else None
-
-
-cdef object take(Cursor *c, int depth):
-    cdef uint64_t number
-    cdef uint32_t count
-    if c.at >= c.end:
-        return None
-    if c.at[0] == 0xc2 or c.at[0] == 0xc3:
-        c.at += 1
-        return c.at[-1] == 0xc3
-    if depth == DEPTH_MAX or (c.at[0] & 0xf0) != 0x90:
-        return number if read_uint(c, &number) else None
-    read_array(c, &count)
-    cdef list elements = []
-    for _ in range(count):
-        element = take(c, depth + 1)
-        if element is None:
-            return None
-        elements.append(element)
-    return elements
-
-
-include "_ordinary_call.pxi"

@@ -1,14 +1,24 @@
-# The ordinary way of an acquisition and a release through the client. Included by _codec.pyx.
+# The ordinary way of an acquisition and a release through the client. Included by _client.pyx.
 
 cdef enum:
     LOG_INFO = 20
 
+cdef enum:  # the fields of an AcquireSpec
+    NAMES, LEASE_MS, WAIT_MS, MAX_LEADERS, MIN_MS, AUTO_EXTEND, METADATA, NODE_ID
+
+cdef object new_tuple = tuple.__new__
+
+
+cdef inline object field(object spec, int place):
+    return <object>PyTuple_GET_ITEM(spec, place)
+
 
 cdef bint is_quiet(object logger) except -1:
     """Whether a logger's level drops the lines about single leases."""
-    while not logger.level and logger.parent is not None:
-        logger = logger.parent
-    return logger.level > LOG_INFO
+    cdef long level = logger.level
+    while not level and (logger := logger.parent) is not None:
+        level = logger.level
+    return level > LOG_INFO
 
 
 cdef bint is_ok(object message) noexcept:
@@ -21,74 +31,194 @@ cdef bint is_ok(object message) noexcept:
 
 @cython.final
 cdef class OrdinaryCalls:
-    """How a client sends an acquisition or a release, and takes its reply, when nothing is out of the ordinary.
+    """How a client makes an acquisition or a release, sends it, and takes its reply, when nothing is out of the ordinary.
 
-    It works on the state of those parts, and has none of its own. The functions in Python are the reference, and take everything else.
+    It works on the state of the client's parts, and has none of its own.
     Several threads run both forms at once, so the steps that others can see keep the order of the reference.
 
     Args:
-        held: the client's ``HeldLeases``.
-        known: classes, functions and constants of the reference, as ``cluster/client/ordinary.py`` names them.
+        client: a weak reference to the ``Client``. Whoever calls one of its methods has it.
     """
 
-    cdef object _known
-    cdef object _dispatcher
-    cdef object _link
-    cdef object _held
-    cdef object _env
-    cdef object _clock
-    cdef object _start
+    cdef Known _known
+    cdef DispatcherFields _dispatcher
+    cdef LeaderLinkFields _link
+    cdef HeldLeasesFields _held
+    cdef object _client, _sessions, _alive, _node_id, _timeout_s, _env, _clock, _start, _wake_soon
 
-    def __init__(self, dispatcher, held, known):
+    def __init__(self, client, Known known not None):
         self._known = known
-        self._dispatcher = dispatcher
-        self._link = dispatcher.link
-        self._held = held
-        self._env = dispatcher._env
-        self._clock = dispatcher.clock
-        self._start = dispatcher.start
+        self._client = client
+        client = client()
+        dispatcher = self._dispatcher = client.dispatcher
+        self._link = client.dispatcher.link
+        self._held = client.held
+        self._sessions, self._alive, self._node_id, self._timeout_s = client.sessions, client.alive, client.node_id, client.timeout_s
+        self._env, self._clock, self._start, self._wake_soon = dispatcher._env, dispatcher.clock, dispatcher.start, dispatcher.wake_soon
 
-    cdef bint _awake(self) except -1:
+    cdef inline bint _awake(self) noexcept:
         return self._link.leading and self._link._pulse_timer is not None
 
-    # On the caller's thread.
+    cdef inline bint _is_open(self) noexcept:
+        return not (self._dispatcher.forked or self._dispatcher.closing)
 
-    def start(self, call, waiter):
+    cdef bint _may_block(self) except -1:
+        """Whether ``Client.check_blocking`` passes, and this thread runs no event loop."""
+        return not (self._dispatcher.forked or self._dispatcher.thread == <unsigned long>PyThread_get_thread_ident()
+                    or self._held.guard._is_owned() or self._known.running_loop() is not None)
+
+    cdef bint _holds(self, LeaseFields lease) except -1:
+        """Whether a lease lives by its own deadline."""
+        return <double>self._clock() < lease.own_deadline and not lease.reason
+
+    cdef bytes _name(self, object name):
+        """As ``arguments.name``. None for what it refuses."""
+        if type(name) is not str or not (<str>name).isascii():
+            return None
+        cdef bytes encoded = (<str>name).encode("ascii")
+        return encoded if self._known.is_valid_name(encoded) else None
+
+    # The verbs, on the caller's thread.
+
+    def acquisition(self, name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout):
+        """As ``Client.acquisition``."""
+        cdef tuple numbers = None
+        encoded = self._name(name)
+        if encoded is not None and metadata is None and node_id is None and timeout is None and self._is_open():
+            try:
+                numbers = self._known.checked_numbers(lease_time, wait_time, max_leaders, min_lease_time, auto_extend)
+            except TypeError:
+                pass
+        if numbers is None:
+            return self._known.Client.acquisition(
+                self._client(), name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout
+            )
+        return self._acquisition(((encoded,), numbers[0], numbers[1], numbers[2], numbers[3], numbers[4], b"", self._node_id))
+
+    cdef object _acquisition(self, tuple spec):
+        """As ``AcquireRequest.__init__``."""
+        dispatcher = self._dispatcher
+        request = new_blank(self._known.AcquireRequest, ())
+        request._dispatcher, request._held, request._sessions = dispatcher, self._held, self._sessions
+        request._timeout_s, request._many = self._timeout_s, False
+        request._acq_id = dispatcher._ids.popleft() if dispatcher._ids else dispatcher.new_id()
+        request.spec = new_tuple(self._known.AcquireSpec, spec)
+        return request
+
+    def run(self, call):
+        """As ``Client.run``."""
+        return self._run(call) if self._may_block() else self._known.Client.run(self._client(), call)
+
+    cdef object _run(self, object call):
+        waiter = self._new_waiter()
+        try:
+            self.start(call, waiter)
+            return self._wait(waiter)
+        except BaseException:
+            self._dispatcher.post(call.give_up)
+            raise
+
+    def release(self, LeaseFields lease not None, outcome):
+        """As ``Client.release``."""
+        if not self._may_block() or not self._holds(lease):
+            return self._known.Client.release(self._client(), lease, outcome)
+        return self._release(lease, outcome)
+
+    cdef bint _release(self, LeaseFields lease, object outcome) except -1:
+        waiter = self._new_waiter()
+        reason = self.begin_release(lease, outcome, waiter)
+        return reason is not None and self._wait(waiter) and reason != self._known.REVOKED
+
+    cpdef begin_release(self, LeaseFields lease, outcome, waiter):
+        """As ``Client.begin_release``."""
+        cdef bint given_back = False
+        known, guard = self._known, self._held.guard
+        until = lease.own_deadline if lease.session is None else lease.deadline()
+        if type(outcome) is known.Outcome and self._holds(lease) and guard.acquire(False):
+            given_back = not (lease.given_back or lease.reason or self._dispatcher.stopped)
+            if given_back:
+                lease.given_back, lease.reason = True, known.RELEASED
+            guard.release()
+        if not given_back:
+            return known.Client.begin_release(self._client(), lease, outcome, waiter)
+        try:
+            self.start(self._new_release(lease, until, outcome), waiter)
+        except BaseException:
+            self.start(self._new_release(lease, until, outcome), None)
+            raise
+        return ""
+
+    cdef object _new_release(self, LeaseFields lease, object until, object outcome):
+        """As ``ReleaseRequest.__init__``."""
+        request = new_blank(self._known.ReleaseRequest, ())
+        request._dispatcher, request._timeout_s, request._held = self._dispatcher, self._timeout_s, self._held
+        request._lease, request._until, request._outcome = lease, until, outcome
+        return request
+
+    cdef ThreadWaiterFields _new_waiter(self):
+        """As ``ThreadWaiter.__init__``."""
+        cdef ThreadWaiterFields waiter = <ThreadWaiterFields>new_blank(self._known.ThreadWaiter, ())
+        waiter._soon, waiter.reads = self._wake_soon, True
+        return waiter
+
+    cdef object _wait(self, ThreadWaiterFields waiter):
+        """As ``ThreadWaiter.wait``."""
+        if not waiter.done:
+            lock = self._known.allocate_lock()
+            lock.acquire()
+            waiter._lock = lock
+            if not waiter.done:
+                lock.acquire(True, self._known.ALIVE_CHECK_S)
+        return waiter._value if waiter.done and waiter._error is None else waiter.wait(self._alive)
+
+    # Sending, on the caller's thread.
+
+    cpdef start(self, call, waiter):
         """As ``Dispatcher.start``."""
-        known, dispatcher = self._known, self._dispatcher
-        cdef bint acquires = type(call) is known.AcquireRequest and not call._many and not call.spec.auto_extend
-        cdef bint releases = type(call) is known.ReleaseRequest and waiter is not None and (waiter.reads or call._lease.session is None)
-        connection = self._link.connection
-        if (not (acquires or releases) or waiter is None or call._timeout_s < known.ASK_TIMEOUT_MIN_S or connection is None
-                or dispatcher.closing or not self._awake() or dispatcher._in_flight + len(dispatcher._asked) >= known.IN_FLIGHT_MAX
+        known, dispatcher, connection = self._known, self._dispatcher, self._link.connection
+        spec = call.spec if type(call) is known.AcquireRequest and not call._many else None
+        cdef LeaseFields lease = call._lease if type(call) is known.ReleaseRequest else None
+        cdef bint reads = type(waiter) is known.ThreadWaiter and (<ThreadWaiterFields>waiter).reads
+        cdef bint fits = field(spec, AUTO_EXTEND) is False if spec is not None else lease is not None and (reads or lease.session is None)
+        cdef double timeout_s = call._timeout_s if fits else 0
+        if (timeout_s < known.ASK_TIMEOUT_MIN_S or waiter is None or connection is None or dispatcher.closing or not self._awake()
+                or dispatcher._in_flight + len(dispatcher._asked) >= known.IN_FLIGHT_MAX
                 or dispatcher._inbox or dispatcher._pump_scheduled or dispatcher._ready):
             return self._start(call, waiter)
         call.waiter = waiter
-        cdef double now = self._clock()
+        now = self._clock()
         cdef double until = now
-        if acquires:
-            until += <double>call.spec.wait_ms / 1000
-            call._wait_until, call.limit = until, until + <double>call._timeout_s
-        call.deadline = until + <double>call._timeout_s
-        if not self._ask(connection, call, waiter.reads, now):
+        if spec is not None:
+            until += <double>field(spec, WAIT_MS) / 1000
+            call._wait_until, call.limit = until, until + timeout_s
+            operation = (ACQUIRE, call._acq_id, field(spec, NAMES)[0], field(spec, LEASE_MS), field(spec, MAX_LEADERS),
+                         field(spec, MIN_MS), 0, field(spec, NODE_ID), field(spec, METADATA))
+            call.waits = False
+        else:
+            operation = (RELEASE, lease.acq_id, lease.name, lease.token, call._outcome)
+        call.deadline = until + timeout_s
+        if not self._ask(connection, call, operation, reads, now):
             self._start(call, waiter)
-        elif releases:
-            self._held.remove(call._lease)
+        elif lease is not None:
+            self._remove(lease)
 
-    cdef bint _ask(self, object connection, object request, bint reads, object now) except -1:
+    cdef bint _ask(self, NodeConnectionFields connection, object request, tuple operation, bint reads, object now) except -1:
         """As ``Dispatcher.ask`` and ``NodeConnection.ask``."""
         cdef uint8_t buffer[ROOM]
-        known, dispatcher = self._known, self._dispatcher
-        cdef dict waiting = connection.waiting
+        known, dispatcher, waiting = self._known, self._dispatcher, connection.waiting
         number = next(known.numbers)
-        cdef uint8_t *end = put((number, self._link.epoch, request.operation(now)), buffer + 4, buffer + ROOM, 0)
-        if end == NULL or end - buffer > <Py_ssize_t>known.ASKED_MAX_BYTES or len(waiting) > <Py_ssize_t>known.ASKED_MAX:
+        cdef uint8_t *end = put((number, self._link.epoch, operation), buffer + 4, buffer + ROOM, 0)
+        if end == NULL or end - buffer > known.ASKED_MAX_BYTES or len(waiting) > known.ASKED_MAX:
             return False
         write_big(buffer, end - buffer - 4, 4)
         data = PyBytes_FromStringAndSize(<char *>buffer, end - buffer)
         request.state, request.rid, request.sent_at, request.asked_among = known.ASKED, number, now, waiting
         payload = connection._stream.ask(waiting, number, request, data, known.ASK_WITHIN_MS if reads and not connection._pings else 0)
-        if payload is None:
+        if payload is None and connection._woken_after == connection._flushes:
+            # As ``send_soon``, when the I/O thread is on its way already.
+            waiting[number] = request
+            connection._out.append(data)
+        elif payload is None:
             connection.send_soon(request, data)
         if not payload:
             dispatcher._asked[request] = None
@@ -96,26 +226,36 @@ cdef class OrdinaryCalls:
                 dispatcher._ensure_watched(request)
             return True
         message = whole(<const uint8_t *>PyBytes_AS_STRING(<bytes?>payload), len(payload))
-        if is_ok(message) and self._is_ordinary(request, <list>message[1]):
-            self._settle(request, <list>message[1])
+        if is_ok(message) and self._is_ordinary(request, <list>(<list>message)[1]):
+            self._settle(request, <list>(<list>message)[1])
         else:
             dispatcher._answered(connection, request, payload)
         return True
 
+    cdef int _remove(self, LeaseFields lease) except -1:
+        """As ``HeldLeases.remove``."""
+        held = self._held
+        if lease.timer is not None or lease.session is not None or lease.callbacks is not None:
+            held.remove(lease)
+        elif held.leases.get(lease.token) is lease:
+            del held.leases[lease.token]
+            held._new.pop(lease.token, None)
+        return 0
+
     # On the I/O thread.
 
-    def receive(self, connection, bytes data not None):
+    def receive(self, NodeConnectionFields connection not None, bytes data not None):
         """As ``NodeConnection.received``."""
         cdef const uint8_t *at = <const uint8_t *>PyBytes_AS_STRING(data)
         cdef const uint8_t *end = at + PyBytes_GET_SIZE(data)
         dispatcher = self._dispatcher
         while end - at > 4 and load_u32(at) <= end - at - 4 and not connection._closed and not connection._tail:
             message = whole(at + 4, load_u32(at))
-            request = (<dict>connection.waiting).get(message[0]) if is_ok(message) else None
+            request = connection.waiting.get(message[0]) if is_ok(message) else None
             if request is None or request.state is not self._known.ASKED or not self._is_ordinary(request, <list>message[1]):
                 break
             del connection.waiting[message[0]]
-            (<dict>dispatcher._asked).pop(request, None)
+            dispatcher._asked.pop(request, None)
             self._settle(request, <list>message[1])
             at += 4 + load_u32(at)
         if at < end or dispatcher._ready or dispatcher._ready_anywhere or connection._out:
@@ -136,8 +276,7 @@ cdef class OrdinaryCalls:
             return False
         cdef double remaining_s = <double>reply[3] / 1000
         cdef double late_s = <double>self._clock() - <double>request.sent_at
-        return (late_s <= <double>known.STALE_SHARE * remaining_s and remaining_s >= 2 * <double>known.LATE_TIMER_MIN_S
-                and is_quiet(known.grant_logger))
+        return late_s <= known.STALE_SHARE * remaining_s and remaining_s >= 2 * known.LATE_TIMER_MIN_S and is_quiet(known.grant_logger)
 
     cdef int _settle(self, object request, list reply) except -1:
         """As ``settles`` and ``on_reply`` of both requests."""
@@ -147,16 +286,14 @@ cdef class OrdinaryCalls:
             self._finish(request, True)
             return 0
         request.unknown = True
-        spec, token = request.spec, reply[1]
-        lease = known.LeaseState(held, spec.names[0], request._acq_id, token, reply[2], spec.node_id, spec.lease_ms, False)
-        lease.own_deadline = known.local_deadline(request.sent_at, reply[3])
+        lease = self._new_lease(request, reply)
         leases = request._leases = [lease]
-        if token in held._revoked or dispatcher.closing or not self._awake():
+        if lease.token in held._revoked or dispatcher.closing or not self._awake():
             request._hand_over()
             return 0
-        held.leases[token] = held._new[token] = lease
-        if token > dispatcher.newest_number:
-            dispatcher.newest_number = token
+        held.leases[lease.token] = held._new[lease.token] = lease
+        if lease.token > dispatcher.newest_number:
+            dispatcher.newest_number = lease.token
         if type(request.waiter) is known.ThreadWaiter:
             request.phase = known.DELIVERED
             self._finish(request, leases)
@@ -164,15 +301,31 @@ cdef class OrdinaryCalls:
             request._deliver(leases)
         return 0
 
+    cdef LeaseFields _new_lease(self, object request, list reply):
+        """As ``LeaseState.__init__`` and ``local_deadline``."""
+        known = self._known
+        spec = request.spec
+        cdef LeaseFields lease = <LeaseFields>new_blank(known.LeaseState, ())
+        lease.owner, lease.acq_id, lease.token, lease.slot = self._held, request._acq_id, reply[1], reply[2]
+        lease.name, lease.node_id = field(spec, NAMES)[0], field(spec, NODE_ID)
+        lease.lease_ms = lease.longest_ms = field(spec, LEASE_MS)
+        lease.reason = lease.detail = ""
+        lease.renewed_at = self._clock()
+        lease.own_deadline = <double>request.sent_at + <double>reply[3] * (1 - known.CLOCK_DRIFT) / 1000 - known.MARGIN_S
+        return lease
+
     cdef int _finish(self, object request, object value) except -1:
         """As ``Awaited.finish`` and ``ThreadWaiter.finish``."""
-        waiter = request.waiter
-        if type(waiter) is not self._known.ThreadWaiter or not waiter.reads:
+        found = request.waiter
+        if type(found) is not self._known.ThreadWaiter or not (<ThreadWaiterFields>found).reads:
             request.finish(value)
             return 0
+        cdef ThreadWaiterFields waiter = <ThreadWaiterFields>found
         request.waiter = None
         waiter._value, waiter.done = value, True
-        if <unsigned long>self._dispatcher.thread == <unsigned long>PyThread_get_thread_ident() and not self._dispatcher.stopped:
+        if waiter._lock is None:
+            return 0
+        if self._dispatcher.thread == <unsigned long>PyThread_get_thread_ident() and not self._dispatcher.stopped:
             self._env.call_soon(waiter._lock.release)
         else:
             waiter._lock.release()

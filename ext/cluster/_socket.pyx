@@ -76,6 +76,9 @@ cdef enum:
 cdef class SharedSocket:
     """Takes over a connected, non-blocking socket. Close the original descriptor afterwards.
 
+    Args:
+        on_behind: ``ask`` calls it last if the I/O thread has something to send or to read that does not wake it.
+
     Attributes:
         poller: a descriptor that is readable while the I/O thread should call ``read``. It is not while a caller waits for its reply.
 
@@ -88,8 +91,10 @@ cdef class SharedSocket:
     cdef bint _lent         # a caller waits for its reply, and reads the socket
     cdef bytes _unread      # what a caller has read and could not use
     cdef bytes _unsent
+    cdef object _on_behind
 
-    def __cinit__(self, int fd):
+    def __cinit__(self, int fd, on_behind):
+        self._on_behind = on_behind
         self.fd = self.poller = -1
         self._unread = self._unsent = b""
         self.poller = new_poller()
@@ -107,6 +112,7 @@ cdef class SharedSocket:
     def close(self):
         """End the connection. The descriptors close with this object, since a caller may still wait at them."""
         shutdown(self.fd, SHUT_RDWR)
+        self._on_behind = None
 
     def write(self, bytes data not None) -> int:
         """Send data, or keep what the system does not take now. Returns how many bytes are kept: call again, with or without data, when
@@ -146,11 +152,6 @@ cdef class SharedSocket:
             PyErr_SetFromErrno(OSError)
         return PyBytes_FromStringAndSize(buffer, size)
 
-    @property
-    def behind(self) -> bool:
-        """Whether the I/O thread has something to send or to read that does not wake it."""
-        return bool(self._unread or self._unsent)
-
     def ask(self, dict waiting not None, uint64_t number, object request, bytes frame not None, int timeout_ms):
         """Send one request on the caller's thread, if nobody else uses the connection, and wait for the reply.
 
@@ -162,6 +163,12 @@ cdef class SharedSocket:
             The reply's payload. Empty: the I/O thread will read the reply, because it took too long, a signal came, or something else
             came first. None: others use the connection, and nothing was sent.
         """
+        payload = self._ask(waiting, number, request, frame, timeout_ms)
+        if (self._unread or self._unsent) and self._on_behind is not None:
+            self._on_behind()
+        return payload
+
+    cdef object _ask(self, dict waiting, uint64_t number, object request, bytes frame, int timeout_ms):
         cdef char buffer[REPLY_MAX]
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame)
         cdef Py_ssize_t sent

@@ -75,20 +75,22 @@ class Run(Generic[T]):
         given_up: the caller's own cancellation.
     """
 
+    # The defaults live in the class: most runs change few of them.
+    lease: AnyLease | None = None
+    holder: str | None = None
+    elective = False
+    begun = False
+    released = False
+    cancelled_on_loss = False
+    refused: UsageError | None = None
+    given_up: BaseException | None = None
+    error: BaseException | None = None
+    _lost: bool | None = None
+
     def __init__(self, name: str, observers: Sequence[ObserverFactory] = ()) -> None:
         self.name = name
         self._observers = [make() for make in observers] if observers else []
-        self.lease: AnyLease | None = None
-        self.holder: str | None = None
-        self.elective = False
-        self.begun = False
-        self.released = False
-        self.cancelled_on_loss = False
-        self.refused: UsageError | None = None
-        self.given_up: BaseException | None = None
-        self.error: BaseException | None = None
         self._values: list[T] = []
-        self._lost: bool | None = None
 
     def granted(self, lease: AnyLease) -> None:
         if self.lease is None:

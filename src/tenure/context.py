@@ -24,7 +24,7 @@ class NoLease:
 
 
 # The innermost lease is the last. A tuple, so that a child's change does not show in its parent.
-_leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
+leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
 
 
 def current_lease(name: str | None = None) -> AnyLease | None:
@@ -55,7 +55,7 @@ def runs_unled(name: str | None = None) -> bool:
 
 
 def _innermost(name: str | None) -> AnyLease | NoLease | None:
-    for entry in reversed(_leases.get()):
+    for entry in reversed(leases.get()):
         if name is None or entry.name == name:
             return entry
     return None
@@ -125,12 +125,12 @@ def for_tasks(lease: AnyLease, instead: str) -> AsyncLease:
 
 def push(lease: AnyLease | NoLease) -> None:
     """Make ``lease`` the innermost one of this context."""
-    _leases.set((*_leases.get(), lease))
+    leases.set((*leases.get(), lease))
 
 
 def remove(lease: AnyLease | NoLease) -> None:
     """Undo ``push``. Not by a reset token: a generator may be closed in another context than the one it began in."""
-    _leases.set(tuple([other for other in _leases.get() if other is not lease]))
+    leases.set(tuple([other for other in leases.get() if other is not lease]))
 
 
 def under_blocking_lease(lease: AsyncLease) -> Context:

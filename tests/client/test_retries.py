@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
-from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.errors import Indeterminate, ProtocolError, Unavailable
 from tenure.cluster.protocol.codes import Op, Status
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
@@ -236,13 +234,7 @@ def test_a_request_that_meets_the_end_of_its_connection_is_repeated(monkeypatch:
         link = world.coordinator._client.dispatcher.link
         connection = link.connection
         assert connection is not None
-        operation = AcquireRequest.operation
-
-        def late(request: AcquireRequest, now: float) -> Any:
-            link.leave(connection, "another thread closes it")
-            return operation(request, now)
-
-        monkeypatch.setattr(AcquireRequest, "operation", late)
+        monkeypatch.setattr(connection._stream, "ask", lambda *_: link.leave(connection, "another thread closes it"))
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         assert link.connection is not connection

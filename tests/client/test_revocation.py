@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
+import sys
 
 import pytest
 
@@ -167,14 +167,15 @@ def test_a_revocation_reaches_a_lease_that_another_thread_adds_meanwhile() -> No
         assert lease is not None
         held, state = world.coordinator._client.held, lease._state
         held.remove(state)
-        leases = held.leases
 
-        def not_yet(token: int) -> None:
-            held.leases = leases
-            held.add(state, None)
+        def after_the_look(frame: object, event: str, function: object) -> None:
+            if event == "c_return" and function == held.leases.get:
+                sys.setprofile(None)
+                held.add(state, None)
 
-        held.leases = Mock(get=not_yet)
+        sys.setprofile(after_the_look)
         held.pushed([Push.REVOKED, b"job", 0, lease.token])
+        sys.setprofile(None)
         assert lease.lost.reason == "revoked"
         await lease.release()
 

@@ -251,7 +251,8 @@ def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
     async def tell(turns: Turns) -> None:
         world = turns.world
         lease, released = await held(world, "job", LEASE_S), turns.acquisition()[1]
-        with turns.caller(partial(lease._begin_release, Outcome.COMPLETED, released), turns.tracer(CLIENT, turns.to_loop)):
+        release = partial(turns.client.begin_release, lease._state, Outcome.COMPLETED, released)
+        with turns.caller(release, turns.tracer(CLIENT, turns.to_loop)):
             other = await held(world, "other", LEASE_S)
         await world.advance(2 * LEASE_S)
         assert await other.release()
@@ -269,7 +270,7 @@ def test_a_release_in_the_middle_of_the_first_timers_leaves_none() -> None:
         def work() -> None:
             client.dispatcher.start(request, waiter)
             turns.to_loop()
-            Lease(client, waiter.take()[0])._begin_release(Outcome.COMPLETED, released)
+            client.begin_release(waiter.take()[0], Outcome.COMPLETED, released)
 
         with turns.caller(work, None):
             await turns.advance_with_a_switch(0.5)

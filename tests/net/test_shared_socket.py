@@ -37,7 +37,7 @@ def pair() -> Iterator[tuple[SharedSocket, socket.socket]]:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     theirs.settimeout(5)
-    shared = SharedSocket(ours.fileno())
+    shared = SharedSocket(ours.fileno(), int)
     ours.close()
     yield shared, theirs
     theirs.close()
@@ -193,7 +193,7 @@ def test_what_the_system_does_not_take_is_kept_in_order(pair: tuple[SharedSocket
 
 
 def test_where_sockets_cannot_be_shared_the_connection_stays_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(fd: int) -> SharedSocket:
+    def refuse(fd: int, on_behind: object) -> SharedSocket:
         raise OSError(errno.ENOSYS, "not on this system")
 
     async def work(env: RealEnv) -> None:

@@ -6,7 +6,6 @@ Nothing here grants a lease. The log does, and only against the very view that t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from tenure.cluster.client import arguments, replies
@@ -159,7 +158,7 @@ class ElectedAcquire:
         self._name = name
         self._strategy = strategy
         self._claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
-        self._spec = replace(spec, wait_ms=0)
+        self._spec = spec._replace(wait_ms=0)
         self._node_id = spec.node_id.decode("utf-8", "replace")
         timeout_s = client.timeout(timeout)
         self._until = self._clock() + spec.wait_ms / 1000
