@@ -57,6 +57,7 @@ class Batcher(BatcherFields):
         self._index = 0
         self._term = 0
         self._scheduled = False
+        self._alone = False
         self._tickets: dict[int, Answered] = {}
         self._next_ticket = 1
         self._afterwards: list[Callable[[], None]] = []
@@ -98,11 +99,18 @@ class Batcher(BatcherFields):
             self._afterwards.append(then)
         return True
 
-    def kick(self) -> None:
-        """Schedule a batch for the end of this turn of the event loop, so that all operations of this turn share it."""
+    def kick(self, *, at_once: bool = False) -> None:
+        """Schedule a batch for the end of this turn of the event loop, so that all operations of this turn share it.
+
+        Args:
+            at_once: propose it now if the last batch had only one operation. Then probably no other one comes in this turn.
+        """
         if self._flying is None and not self._scheduled and self.queue.queued and self.queue.epoch:
-            self._scheduled = True
-            self._env.call_soon(self._seal)
+            if at_once and self._alone:
+                self._seal()
+            else:
+                self._scheduled = True
+                self._env.call_soon(self._seal)
 
     def _seal(self) -> None:
         self._scheduled = False
@@ -115,6 +123,7 @@ class Batcher(BatcherFields):
             return
         # Before proposing: a raft group of one node applies the batch at once. An epoch has the number of its leader's term.
         self._flying, self._index, self._term = sealed, 0, self.queue.epoch
+        self._alone = sealed.count == 1
         index = self._log.propose(sealed.batch)
         if index is None:
             self._flying = None

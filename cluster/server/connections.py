@@ -141,7 +141,7 @@ class ClientConnection(ClientConnectionFields):
     def _fed(self, frames: list[bytes]) -> None:
         self._frames.extend(frames)
         self._frames_bytes += sum(map(len, frames)) + FRAME_COST_BYTES * len(frames)
-        self._connections.batcher.kick()
+        self._connections.batcher.kick(at_once=not self._frames)
 
     def step(self) -> bool:
         """Answer one frame. Returns whether there is more to do."""

@@ -63,20 +63,23 @@ cdef class OrdinaryBatches:
             client._fed(frames)
             client._connections.fair_queue.serve(client)
         else:
-            self._kick()
+            self._kick(self._batcher._alone)
         if frames or reader._part_room:
             client._note_size()
 
-    cdef int _kick(self) except -1:
+    cdef int _kick(self, bint at_once) except -1:
         """As ``Batcher.kick``."""
         batcher = self._batcher
         cdef RequestQueue queue = self._queue
         if queue._tail - queue._head > queue._dead and queue._epoch and batcher._flying is None and not batcher._scheduled:
-            batcher._scheduled = True
-            self._env.call_soon(batcher._seal)
+            if at_once:
+                self.seal()
+            else:
+                batcher._scheduled = True
+                self._env.call_soon(batcher._seal)
         return 0
 
-    def seal(self):
+    cpdef seal(self):
         """As ``Batcher._seal``."""
         batcher, cluster_clock = self._batcher, self._cluster_clock
         batcher._scheduled = False
@@ -88,6 +91,7 @@ cdef class OrdinaryBatches:
             batcher._go_on()
             return
         batcher._flying, batcher._index, batcher._term = batch, 0, self._queue._epoch
+        batcher._alone = batch.count == 1
         index = self._log.propose(batch.batch)
         if index is None:
             batcher._flying = None
@@ -167,4 +171,4 @@ cdef class OrdinaryBatches:
                     client.connection.write(data)
             if batcher._afterwards:
                 batcher._go_on()
-        return self._kick()
+        return self._kick(False)

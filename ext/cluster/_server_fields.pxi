@@ -13,7 +13,7 @@ cdef class BatcherFields:
     cdef public Batch _flying
     cdef public object _index, _term
     cdef public list _afterwards
-    cdef public bint _scheduled
+    cdef public bint _scheduled, _alone
 
 
 cdef class ClusterClockFields:
