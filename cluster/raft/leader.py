@@ -170,17 +170,18 @@ class Replication(ReplicationFields):
         self._sync(last + 1)
 
     def beat(self, now: float) -> None:
-        """Send something to each follower that was sent nothing for one heartbeat, the commit index included."""
+        """Send something to each follower that was sent nothing for one heartbeat, the commit index included.
+
+        The others get a heartbeat too, unless they receive a snapshot. So if this node dies, all followers may vote at the same moment.
+        """
         heartbeat_s = self._runtime.config.heartbeat_s
-        earliest = now
-        for peer in self._members.followers:
-            if peer.connected:
-                if now - peer.sent_at >= heartbeat_s * 0.9:
-                    self._remind(peer)
-                if peer.sent_at < earliest:
-                    earliest = peer.sent_at
+        connected = [peer for peer in self._members.followers if peer.connected]
+        overdue = [peer for peer in connected if now - peer.sent_at >= heartbeat_s * 0.9]
+        for peer in connected:
+            if peer in overdue or (overdue and peer.transfer is None):
+                self._remind(peer)
         # Later than now, also when nothing could be sent to someone.
-        due = earliest + heartbeat_s
+        due = min([now, *(peer.sent_at for peer in connected)]) + heartbeat_s
         self.next_beat = due if due > now else now + heartbeat_s
 
     def _remind(self, peer: Peer) -> None:

@@ -305,3 +305,21 @@ def test_the_only_node_that_can_win_asks_again_if_it_asked_too_early() -> None:
             w.tick(name, 0.0025)
             w.flow(name, other)
     assert w["C"].raft.is_leader
+
+
+def test_followers_get_their_heartbeats_together_also_after_one_has_reconnected() -> None:
+    """Otherwise the one that heard the leader last refuses the first candidate."""
+    w = World()
+    w.form()
+    w.tick("A")
+    w.now += 0.03
+    w.link("A", "C")
+    for _ in range(30):
+        for name in "BC":
+            w.flow("A", name)
+            w.flow(name, "A")
+        w.tick("A", 0.01)
+    for _ in range(30):
+        assert len(w.pending("A", "B")) == len(w.pending("A", "C"))
+        w.tick("A", 0.005)
+    assert w.pending("A", "B")

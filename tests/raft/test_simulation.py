@@ -186,7 +186,7 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
     (without("latetimers"), "base", {"StoodUnread"}),
     (without("unlisted"), "pairs", {"Stuck"}),
     (without("owntermfirst"), "stormmembers", {"ChangedTooEarly"}),
-    (broken(SeveralAtOnce), "pairs", {"ElectionSafety", "LeaseViolated", "Stuck"}),
+    (broken(SeveralAtOnce), "pairs", {"ElectionSafety", "LeaseViolated", "StateMachineSafety", "Stuck"}),
     (
         without("keepsmembers"),
         "members1",
@@ -197,18 +197,23 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
 
 LATE = {
     "CountsItself-slowdisk": 15,
+    "TrustsItself-storm": 6,
     "ForgetsItsVote-quiet": 59,
     "without stickiness and prevote-quiet": 29,
-    "without ackterm-returns": 49,
-    "without trim-echo": 22,
+    "without ackterm-returns": 6,
+    "without voteid-echo5": 129,
+    "without trim-echo": 80,
     "without forward-echo": 47,
+    "without backtrack-far": 31,
     "without stepdown-echo": 111,
-    "without oneconn and snapseq-pieces": 1988,
-    "without snapseq and failstop-pieces": 27,
-    "without snapseq-pieces": 27,
-    "without unlisted-pairs": 52,
-    "without owntermfirst-stormmembers": 38,
-    "SeveralAtOnce-pairs": 15,
+    "without oneconn and snapkeep-echo": 23,
+    "without oneconn and snapseq-pieces": 47,
+    "without snapseq and failstop-pieces": 9,
+    "without snapseq-pieces": 9,
+    "without unlisted-pairs": 59,
+    "without owntermfirst-stormmembers": 27,
+    "SeveralAtOnce-pairs": 341,
+    "without keepsmembers-members1": 2,
 }
 """The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
 
