@@ -1,4 +1,3 @@
-from collections.abc import Callable
 from typing import Any, final
 
 from typing_extensions import disjoint_base
@@ -9,7 +8,7 @@ class Known:
 
 @final
 class OrdinaryCalls:
-    def __init__(self, client: Callable[[], Any], known: Known) -> None: ...
+    def __init__(self, client: Any, known: Known) -> None: ...
     def acquisition(
         self,
         name: object,
@@ -47,5 +46,9 @@ class NodeConnectionFields: ...
 class HeldLeasesFields: ...
 @disjoint_base
 class LeaseFields: ...
+@disjoint_base
+class HandleFields:
+    def __del__(self) -> None: ...
+
 @disjoint_base
 class ThreadWaiterFields: ...

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from tenure.cluster.client import arguments, operations
 from tenure.cluster.client.acquire import AcquireRequest
@@ -513,6 +513,10 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             self._client.shutdown.begin_and_end(CLOSE_LIMIT_S)
         else:
             await self.close()
+
+
+ORIGINAL_VERBS: Final = {"acquire": Coordinator.acquire, "release": Lease.release}
+"""By these, electors know whether a user's test has replaced one."""
 
 
 def _check_limit(name: str, max_leaders: int, found: set[int]) -> None:

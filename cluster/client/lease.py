@@ -7,6 +7,7 @@ import contextlib
 import logging
 from types import TracebackType
 
+from tenure.cluster._client import HandleFields
 from tenure.cluster.client import arguments, replies
 from tenure.cluster.client.client import Client
 from tenure.cluster.client.handover import ExportRequest
@@ -27,12 +28,10 @@ def outcome_of(error: BaseException | None) -> Outcome:
     return Outcome.FAILED if isinstance(error, Exception) else Outcome.CANCELLED
 
 
-class Handle:
+class Handle(HandleFields):
     """What both kinds of leases share: everything that does not wait. Any thread may use it."""
 
     __slots__ = {
-        "_client": None,
-        "_state": None,
         "lost": "Set when the lease ends before you release it. Threads and tasks can wait for it; it has a ``reason`` and a ``detail``.",
     }
 
@@ -100,10 +99,10 @@ class Handle:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} slot={self.slot} token={self.token} {self.confidence}>"
 
-    def __del__(self) -> None:
-        # After an interrupted ``__init__`` there is no state.
-        state = getattr(self, "_state", None)
-        if state is not None and state.auto_extend and not state.reason and not self._client.dispatcher.closing:
+    def _dropped(self) -> None:
+        """Nobody has this handle any more, and its lease is still renewed."""
+        state = self._state
+        if not self._client.dispatcher.closing:
             # The work may be dead, or may run on without the handle. A lease is never released while work may run under it.
             logger.warning(
                 "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
+import copy
 from _thread import allocate_lock
 from typing import Final
 
@@ -40,7 +40,6 @@ COMPILED: Final = Reference({
 """Functions that ``OrdinaryCalls`` also contains, for a request with which all is ordinary."""
 
 _KNOWN: Final = Known(
-    Client=Client,
     AcquireRequest=AcquireRequest,
     AcquireSpec=arguments.AcquireSpec,
     ReleaseRequest=ReleaseRequest,
@@ -77,8 +76,8 @@ def use_compiled_form(client: Client) -> None:
     """Call this before the client connects. It does nothing if a test has replaced one of the functions."""
     dispatcher = client.dispatcher
     if COMPILED.describes(client):
-        # Weakly: the I/O thread keeps the compiled form, and a client that nobody has must end.
-        ordinary = client.ordinary = OrdinaryCalls(weakref.ref(client), _KNOWN)
+        # A copy: the I/O thread keeps the compiled form, and a client that nobody has must end.
+        ordinary = client.ordinary = OrdinaryCalls(copy.copy(client), _KNOWN)
         dispatcher.link.receive = ordinary.receive
         vars(dispatcher).update(start=ordinary.start)
         vars(client).update({verb: getattr(ordinary, verb) for verb in ("acquisition", "run", "release", "begin_release")})

@@ -3,13 +3,18 @@
 
 The functions in Python are the reference, and take everything else: see docs/architecture.md, Two forms of one step.
 Between two calls of Python, no other thread and no signal handler runs. Only the garbage collector may.
+
+Errors pass through ``finally`` where the reference has ``except``. After Cython's ``except``, a calling generator keeps whatever exception
+its own caller was handling.
 """
 
 cimport cython
 from cpython.contextvars cimport PyContextVar_Set, get_value
+from cpython.exc cimport PyErr_CheckSignals
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.tuple cimport PyTuple_GET_ITEM
 from libc.stdint cimport int64_t
+from sys import exc_info
 
 from cluster._cursor cimport load_u32
 

@@ -39,6 +39,16 @@ cdef class LeaseFields:
     cdef public Py_ssize_t warnings
 
 
+cdef class HandleFields:
+    cdef public object _client
+    cdef public LeaseFields _state
+
+    def __del__(self):
+        # Not in Python, which would run a signal's handler here and ignore its exception. An interrupted ``__init__`` leaves no state.
+        if self._state is not None and self._state.auto_extend and not self._state.reason:
+            self._dropped()
+
+
 cdef class ThreadWaiterFields:
     cdef public object _soon, _lock, _value, _error
     cdef public bint reads, done
@@ -48,7 +58,7 @@ cdef class ThreadWaiterFields:
 cdef class Known:
     """Classes, functions and constants of the reference, as ``cluster/client/ordinary.py`` names them."""
 
-    cdef public object Client, AcquireRequest, AcquireSpec, ReleaseRequest, LeaseState, ThreadWaiter, Outcome
+    cdef public object AcquireRequest, AcquireSpec, ReleaseRequest, LeaseState, ThreadWaiter, Outcome
     cdef public object allocate_lock, checked_numbers, is_valid_name, running_loop, numbers, grant_logger, release_logger
     cdef public object ASKED, DONE, WAITING, DELIVERED, RELEASED, REVOKED, ALIVE_CHECK_S, ASK_WITHIN_MS
     cdef public double ASK_TIMEOUT_MIN_S, CLOCK_DRIFT, LATE_TIMER_MIN_S, MARGIN_S, STALE_SHARE

@@ -37,7 +37,7 @@ cdef class OrdinaryCalls:
     Several threads run both forms at once, so the steps that others can see keep the order of the reference.
 
     Args:
-        client: a weak reference to the ``Client``. Whoever calls one of its methods has it.
+        client: a ``Client`` with the same parts, and with the methods of the reference.
     """
 
     cdef Known _known
@@ -49,7 +49,6 @@ cdef class OrdinaryCalls:
     def __init__(self, client, Known known not None):
         self._known = known
         self._client = client
-        client = client()
         dispatcher = self._dispatcher = client.dispatcher
         self._link = client.dispatcher.link
         self._held = client.held
@@ -90,9 +89,7 @@ cdef class OrdinaryCalls:
             except TypeError:
                 pass
         if numbers is None:
-            return self._known.Client.acquisition(
-                self._client(), name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout
-            )
+            return self._client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
         return self._acquisition(((encoded,), numbers[0], numbers[1], numbers[2], numbers[3], numbers[4], b"", self._node_id))
 
     cdef object _acquisition(self, tuple spec):
@@ -107,21 +104,24 @@ cdef class OrdinaryCalls:
 
     def run(self, call):
         """As ``Client.run``."""
-        return self._run(call) if self._may_block() else self._known.Client.run(self._client(), call)
+        return self._run(call) if self._may_block() else self._client.run(call)
 
     cdef object _run(self, object call):
+        cdef bint failed = True
         waiter = self._new_waiter()
         try:
             self.start(call, waiter)
-            return self._wait(waiter)
-        except BaseException:
-            self._dispatcher.post(call.give_up)
-            raise
+            value = self._wait(waiter)
+            failed = False
+        finally:
+            if failed:
+                self._dispatcher.post(call.give_up)
+        return value
 
     def release(self, LeaseFields lease not None, outcome):
         """As ``Client.release``."""
         if not self._may_block() or not self._holds(lease):
-            return self._known.Client.release(self._client(), lease, outcome)
+            return self._client.release(lease, outcome)
         return self._release(lease, outcome)
 
     cdef bint _release(self, LeaseFields lease, object outcome) except -1:
@@ -140,7 +140,7 @@ cdef class OrdinaryCalls:
                 lease.given_back, lease.reason = True, known.RELEASED
             guard.release()
         if not given_back:
-            return known.Client.begin_release(self._client(), lease, outcome, waiter)
+            return self._client.begin_release(lease, outcome, waiter)
         try:
             self.start(self._new_release(lease, until, outcome), waiter)
         except BaseException:
@@ -163,6 +163,8 @@ cdef class OrdinaryCalls:
 
     cdef object _wait(self, ThreadWaiterFields waiter):
         """As ``ThreadWaiter.wait``."""
+        # A signal may have come while this thread read the socket.
+        PyErr_CheckSignals()
         if not waiter.done:
             lock = self._known.allocate_lock()
             lock.acquire()

@@ -31,18 +31,19 @@ cdef class OrdinaryRuns:
 
     cdef OrdinaryCalls _calls
     cdef KnownToRuns _known
-    cdef object _coordinator
+    cdef object _coordinator, _client
     cdef tuple _terms
 
     def __init__(self, OrdinaryCalls calls not None, coordinator, spec, KnownToRuns known not None):
         self._calls, self._coordinator, self._terms, self._known = calls, coordinator, spec[LEASE_MS:], known
+        self._client = coordinator._client
 
     cdef bint _is_ordinary(self, object action) except -1:
-        """Whether the action is a plain function, the call may block, and no user's test has replaced a verb."""
+        """Whether the action is a plain function, the call may block, and no user's test has replaced ``acquire``."""
         known, acquire = self._known, self._coordinator.acquire
         function = action.__func__ if PyMethod_Check(action) else action
         return (PyFunction_Check(function) and not <long>function.__code__.co_flags & known.LATER and not function.__dict__
-                and PyMethod_Check(acquire) and acquire.__func__ is known.acquire and known.Lease.release is known.release
+                and PyMethod_Check(acquire) and acquire.__func__ is known.acquire and acquire.__self__ is self._coordinator
                 and self._calls._is_open() and self._calls._may_block())
 
     def run(self, elector, name, action, tuple args not None, dict kwargs not None):
@@ -60,6 +61,7 @@ cdef class OrdinaryRuns:
         cdef LeaseFields state = granted[0]
         lease = self._new_handle(state)
         cdef bint begun = False
+        cdef bint failed = True
         value = refused = None
         try:
             if calls._holds(state) or not lease.lost.is_set():
@@ -68,22 +70,23 @@ cdef class OrdinaryRuns:
                 value = action(*args, **kwargs)
                 if type(value) not in known.DONE:
                     refused = known.check_returned(action, value)
-            ordinary = begun and refused is None and calls._holds(state) and not calls._dispatcher.forked
-        except BaseException as error:
-            run = self._end(name, lease, begun, [], refused, error)
-            if not begun or not isinstance(error, Exception):
-                raise
-        else:
-            if ordinary:
-                self._release(lease, state)
-                return value
-            run = self._end(name, lease, begun, [value] if begun else [], refused, None)
-        return run.value()
+            ordinary = begun and refused is None and calls._holds(state) and calls._is_open() and known.Lease.release is known.release
+            failed = False
+        finally:
+            if failed:
+                run = self._end(name, lease, begun, [], refused, exc_info()[1])
+                if begun and isinstance(run.error, Exception) and run.lost:
+                    run.value()
+        if not ordinary:
+            return self._end(name, lease, begun, [value] if begun else [], refused, None).value()
+        self._release(lease, state)
+        return value
 
-    cdef object _new_handle(self, LeaseFields state):
+    cdef HandleFields _new_handle(self, LeaseFields state):
         """As ``Handle.__init__``."""
-        lease, lost = new_blank(self._known.Lease, ()), new_blank(self._known.LostEvent, ())
-        lease._client, lease._state, lease.lost, lost._lease = self._calls._client(), state, lost, state
+        cdef HandleFields lease = <HandleFields>new_blank(self._known.Lease, ())
+        lost = new_blank(self._known.LostEvent, ())
+        lease._client, lease._state, lease.lost, lost._lease = self._client, state, lost, state
         return lease
 
     cdef int _release(self, object lease, LeaseFields state) except -1:

@@ -172,15 +172,14 @@ cdef class SharedSocket:
         cdef char buffer[REPLY_MAX]
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame)
         cdef Py_ssize_t sent
-        if self._lent or self._unread or self._unsent or waiting:
+        if self._lent or self._unread or self._unsent or waiting or (timeout_ms and watch(self.poller, self.fd, 0, 0) < 0):
             return None
         waiting[number] = request
         sent = send(self.fd, PyBytes_AS_STRING(frame), size, MSG_DONTWAIT | MSG_NOSIGNAL)
         if sent != size:
             # The I/O thread sends the rest, or finds the connection broken.
             self._unsent = PyBytes_FromStringAndSize(PyBytes_AS_STRING(frame) + max(sent, 0), size - max(sent, 0))
-        # Only now, while the request travels. If the reply is quicker, the I/O thread wakes in vain.
-        if not timeout_ms or watch(self.poller, self.fd, 0, 0) < 0:
+        if not timeout_ms:
             return b""
         self._lent = True
         with nogil:

@@ -17,6 +17,7 @@ from tenure._elector_base import ElectorBase, GroupElector, Opt, SingleElector, 
 from tenure._run import HOLDER_TIMEOUT_S, Run, lost_error, not_granted
 from tenure.cluster._client import KnownToRuns, OrdinaryRuns
 from tenure.cluster.client import Coordinator, Lease, LostEvent, arguments, on_io_thread
+from tenure.cluster.client.coordinator import ORIGINAL_VERBS
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codes import Outcome
 from tenure.options import ElectionOptions, GroupElectionOptions
@@ -80,7 +81,8 @@ class BlockingMixin(LeadingMixin[Opt]):
     def _prepare(self) -> Callable[..., Any]:
         """Choose what carries out ``run_if_leader`` with these options: the compiled form if it fits, or else ``_value``."""
         coordinator = self._coordinator
-        calls = coordinator._client.ordinary if isinstance(coordinator, Coordinator) else None
+        # Not ``isinstance``, which a mock passes.
+        calls = coordinator._client.ordinary if issubclass(type(coordinator), Coordinator) else None
         # These ask something anew for each run.
         varies = callable(self.options.node_id) or "same_max_leaders" in self._arguments or type(self)._attempt is not ElectorBase._attempt
         if calls is None or varies or self._observers:
@@ -278,8 +280,6 @@ _KNOWN = KnownToRuns(
     Lease=Lease,
     LostEvent=LostEvent,
     CoordinationError=CoordinationError,
-    acquire=Coordinator.acquire,
-    release=Lease.release,
     release_run=_release,
     unconfirmed=_unconfirmed,
     check_returned=check_returned,
@@ -287,4 +287,5 @@ _KNOWN = KnownToRuns(
     DONE=DONE,
     LATER=LATER,
     COMPLETED=Outcome.COMPLETED,
+    **ORIGINAL_VERBS,
 )

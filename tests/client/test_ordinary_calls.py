@@ -9,10 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.client import arguments
-from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.client import Client
-from tenure.cluster.client.lease_requests import ReleaseRequest
 from tenure.cluster.client.lease_state import LeaseState
 from tenure.cluster.client.results import ThreadWaiter
 from tenure.cluster.protocol.codec import frame, pack, unpack
@@ -65,22 +62,24 @@ def play(case: str, verb: str, reader: str) -> list[Any]:
         assert other is not None
         assert dispatcher.link.connection is not None
         stream, sent = dispatcher.link.connection._stream, []
-        spec = arguments.acquire_spec((b"job",), 60, 2, 3, 4, False, None, None, b"me")
-        release = ReleaseRequest(dispatcher, held, other._state, 0.0, Outcome.FAILED, 5.0)
-        request = release if verb == "release" else AcquireRequest(client.sessions, spec, 5.0)
+        asked: list[Any] = []
 
         def ask(waiting: object, number: int, request: object, data: bytes, timeout_ms: int) -> bytes | None:
             sent.append((data[:4], unpack(data[4:])[1:], timeout_ms))
+            asked.append(request)
             meanwhile(world, client)
             return pack([number, reply]) if reader == "caller" else None
 
         waiter = ThreadWaiter(dispatcher.wake_soon)
         with patch.object(stream, "ask", ask):
-            dispatcher.start(request, waiter)
+            if verb == "release":
+                assert client.begin_release(other._state, Outcome.FAILED, waiter) == ""
+            else:
+                dispatcher.start(client.acquisition("job", 60, 2, 3, 4, False, None, None, None), waiter)
+        (request,) = asked
         if reader != "caller":
             stream.on_data(frame(pack([request.rid, reply])))
-        assert sent
-        leases: list[LeaseState] = [*held.leases.values(), *getattr(request, "_leases", ())]
+        leases: list[LeaseState] = [other._state, *held.leases.values(), *getattr(request, "_leases", ())]
         left = [list(held._new), len(dispatcher._asked), len(dispatcher._inbox), len(request.asked_among), repr(waiter._error)]
         state = [sent, left, *map(plain, (request, waiter, dispatcher, *leases))]
         dispatcher.stop()

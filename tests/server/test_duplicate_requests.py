@@ -223,12 +223,32 @@ def test_a_request_of_another_reign_is_refused_with_the_epoch_that_serves(waits:
     on_a_node(story)
 
 
+def test_a_request_waits_for_others_of_its_turn_only_after_a_batch_of_several(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(node: LocalNode) -> None:
+        clients = [await Client(node, bytes([number]) * 16).open() for number in range(3)]
+        batcher, commit = node.server.batcher, hold_back(node, monkeypatch)
+        queued: list[int] = []
+        for expected in ([0, 1, 2], [1, 2, 3]):
+            queued.clear()
+            for number, client in enumerate(clients):
+                client.acquire(bytes([number]) * 16)
+                asyncio.get_running_loop().call_soon(lambda: queued.append(batcher.queue.queued))
+            await turns()
+            assert queued == expected
+            for _ in range(2):
+                commit()
+                await turns()
+
+    on_a_node(story)
+
+
 def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(node: LocalNode) -> None:
         first = await Client(node, b"A" * 16).open()
         batcher = node.server.batcher
         seals: list[Any] = []
         monkeypatch.setattr(batcher, "_seal", lambda: seals.append(None))
+        batcher._alone = False
         first.acquire(MINE)
         await turns()
         assert batcher.queue.queued == 1

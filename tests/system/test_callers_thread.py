@@ -14,6 +14,7 @@ import pytest
 import tenure
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
+from tenure.cluster.client.results import ALIVE_CHECK_S
 from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tenure.cluster.net.connection import SharedConnection
 from tenure.cluster.platform.env import boot_clock
@@ -166,6 +167,27 @@ def test_a_signal_handler_may_use_the_coordinator_while_its_thread_asks(
     finally:
         node.resume()
         signal.signal(signal.SIGALRM, before)
+
+
+def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+    (node,) = group.nodes
+    elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(min_lease_time=30))
+    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        with coordinator.acquire("warm") or pytest.fail("not granted"):
+            node.pause()
+            begun = boot_clock()
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            with pytest.raises(KeyboardInterrupt):
+                elector.run_if_leader("interrupted", lambda: pytest.fail("it began"))
+            took_s = boot_clock() - begun
+            node.resume()
+    finally:
+        node.resume()
+        signal.signal(signal.SIGALRM, before)
+    assert took_s < ALIVE_CHECK_S
+    with coordinator.acquire("interrupted", wait_time=5) or pytest.fail("the name is still taken"):
+        pass
 
 
 def test_a_silent_node_costs_no_lease_and_no_call(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
