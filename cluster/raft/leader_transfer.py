@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from tenure.cluster._peer import LeaderTransferFields
 from tenure.cluster.platform.ports import ChangeOutcome
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.leader import Replication
@@ -35,7 +36,7 @@ def refused(text: str, hint: str, *, again: bool = False) -> ChangeOutcome:
     return ChangeOutcome("refused", text, hint, again)
 
 
-class LeaderTransfer:
+class LeaderTransfer(LeaderTransferFields):
     """Proposals wait, the new leader catches up, then it is asked to stand for election. All this takes one election timeout at most."""
 
     def __init__(self, runtime: Runtime, engine: PysyncobjEngine, members: Members, leader: Replication) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from tenure.cluster._peer import MemberChangesFields
 from tenure.cluster.platform.ports import ChangeOutcome, Hello
 from tenure.cluster.protocol.limits import MEMBERS_MAX
 from tenure.cluster.raft.formats import encode_member_list
@@ -53,7 +54,7 @@ class Change:
     noted_end: int = 0
 
 
-class MemberChanges:
+class MemberChanges(MemberChangesFields):
     """The caller is answered once: done, refused, or unsure when this node stopped leading.
 
     Attributes:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
+from tenure.cluster._peer import MessageFilterFields
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 
 
-class MessageFilter:
+class MessageFilter(MessageFilterFields):
     """Each method looks at one message and its sender."""
 
     def __init__(self, engine: PysyncobjEngine, leader: Replication) -> None:

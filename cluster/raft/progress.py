@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
-from tenure.cluster._peer import PeerFields
+from tenure.cluster._peer import PeerFields, SendingClockFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.limits import NODE_WEIGHT_MAX
 from tenure.cluster.raft.pysyncobj_engine import Member
@@ -110,7 +110,7 @@ class Peer(PeerFields):
         return weight if type(weight) is int and 0 <= weight <= NODE_WEIGHT_MAX else DEFAULT_WEIGHT
 
 
-class SendingClock:
+class SendingClock(SendingClockFields):
     """Timestamps of the leader's messages. They never go back: receivers drop what was sent earlier than the last message."""
 
     __slots__ = ("_clock", "last")

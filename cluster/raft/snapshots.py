@@ -11,7 +11,7 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Final
 
-from tenure.cluster._peer import CompactionFields
+from tenure.cluster._peer import CompactionFields, SnapshotReceiverFields
 from tenure.cluster.platform.ports import Content
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import PIECE_BYTES, PIECES_IN_FLIGHT_MAX, SNAPSHOT_MAX_BYTES
@@ -319,7 +319,7 @@ class Identity:
     crc: int
 
 
-class SnapshotReceiver:
+class SnapshotReceiver(SnapshotReceiverFields):
     """Installs the leader's snapshot: it becomes the state, then durable, then the log is fitted to it, and only then it is acknowledged.
 
     After a crash before it is durable, the old snapshot and the old log still fit together. While it is written, no entries are taken,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
+from tenure.cluster._wire import RequestHandlerFields
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
@@ -37,7 +38,7 @@ def _is_request(value: Any) -> bool:
     return isinstance(value, list) and len(value) == 3 and is_uint(value[0]) and value[0] > 0 and is_uint(value[1])
 
 
-class RequestHandler:
+class RequestHandler(RequestHandlerFields):
     """Answers the frames that are not for the hot path.
 
     Attributes:

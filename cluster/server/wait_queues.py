@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, Protocol
 
+from tenure.cluster._wire import WaitQueuesFields
 from tenure.cluster.platform.ports import Env, Handle
 from tenure.cluster.server.batcher import SLICE_S
 
@@ -73,7 +74,7 @@ class WaitRules(Protocol):
         """It left the queues because its wait is over."""
 
 
-class WaitQueues:
+class WaitQueues(WaitQueuesFields):
     """The queues of all names. ``waited`` is shared with the batcher's queue, which diverts acquisitions of these names."""
 
     def __init__(self, env: Env, rules: WaitRules, waited: set[bytes]) -> None:

@@ -10,6 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
+from tenure.cluster._wire import WatchHandlerFields
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WATCHERS_MAX
@@ -41,7 +42,7 @@ def _encode(page: Page) -> bytes:
     return replies.encode(Status.OK, page.first, page.last, page.rows)
 
 
-class WatchHandler:
+class WatchHandler(WatchHandlerFields):
     """Answers through ``reply(connection number, request number, reply)``."""
 
     def __init__(self, env: Env, events: EventHistory | RecordChanges, reply: Callable[[int, int, bytes], None]) -> None:

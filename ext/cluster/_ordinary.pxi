@@ -22,14 +22,14 @@ cdef class OrdinaryPath:
     cdef EngineFields _engine
     cdef RaftLogFields _log
     cdef MembersFields _members
-    cdef object _stamps
-    cdef object _filter
+    cdef SendingClockFields _stamps
+    cdef MessageFilterFields _filter
     cdef ElectionsFields _elections
     cdef object _follower
     cdef ReplicationFields _leader
-    cdef object _transfer
-    cdef object _changes
-    cdef object _receiver
+    cdef LeaderTransferFields _transfer
+    cdef MemberChangesFields _changes
+    cdef SnapshotReceiverFields _receiver
     cdef CompactionFields _compaction
     cdef JournalFields _journal
     cdef OrdinaryJournal _disk
@@ -75,7 +75,7 @@ cdef class OrdinaryPath:
         cdef uint64_t prev = last[1]
         cdef uint64_t index = prev + 1
         cdef double now = self._clock()
-        if now < <double>self._stamps.last:
+        if now < self._stamps.last:
             now = self._stamps.last
         else:
             self._stamps.last = now
@@ -163,11 +163,10 @@ cdef class OrdinaryPath:
         if (term != engine.term or engine.leader is not peer.node or prev != <uint64_t>last[1] or prev_term != <uint64_t>last[2]
                 or log.installing or not log.abreast or not self._members.joined):
             return False
-        cdef tuple newest = <tuple>self._filter._newest
-        cdef tuple stamp = (term, sent)
-        if stamp < newest:
+        cdef tuple newest = self._filter._newest
+        if term < <uint64_t>newest[0] or term == <uint64_t>newest[0] and <double>sent < <double>newest[1]:
             return False
-        self._filter._newest = stamp
+        self._filter._newest = (term, sent)
         cdef double now = self._clock()
         self._elections.heard_at = now
         engine.election_deadline = now + self._elections.timeout_s
@@ -236,22 +235,25 @@ cdef class OrdinaryPath:
 
     cdef int _commit(self) except -1:
         """As ``Replication._commit``."""
-        cdef list held = [self._disk.durable_index()]
+        cdef uint64_t durable = self._disk.durable_index()
+        cdef uint64_t index = durable if self._majority_has(durable, durable) else 0
         cdef PeerFields peer
         for peer in self._members.voters:
-            if peer.voter:
-                held.append(peer.match)
-        cdef Py_ssize_t majority = self._members.majority
-        if len(held) < majority:
-            return 0
-        held.sort(reverse=True)
-        cdef uint64_t index = held[majority - 1]
+            if peer.voter and peer.match > index and self._majority_has(peer.match, durable):
+                index = peer.match
         log = self._log
         if index > log.commit_index and self._disk.entry(index)[2] == self._engine.term:
             log.commit_index = index
             log.abreast = log.abreast or index
             self._apply(index)
         return 0
+
+    cdef bint _majority_has(self, uint64_t index, uint64_t durable) except -1:
+        cdef Py_ssize_t count = durable >= index
+        cdef PeerFields peer
+        for peer in self._members.voters:
+            count += peer.voter and peer.match >= index
+        return count >= self._members.majority
 
     cdef int _apply(self, uint64_t index) except -1:
         """As ``RaftLog.apply``, when everything up to ``index`` has just become committed."""

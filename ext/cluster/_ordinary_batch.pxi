@@ -17,24 +17,27 @@ cdef class OrdinaryBatches:
     cdef ServerFields _server
     cdef object _otherwise
     cdef object _env
-    cdef object _limits
+    cdef object _clock
     cdef object _log
     cdef EventHistoryFields _events
     cdef ClusterClockFields _cluster_clock
     cdef BatcherFields _batcher
-    cdef object _watches
-    cdef object _waiters
-    cdef object _requests
+    cdef WatchHandlerFields _watches
+    cdef WaitQueuesFields _waiters
+    cdef RequestHandlerFields _requests
     cdef RequestQueue _queue
     cdef dict _clients
     cdef int _level
     cdef double _long_s
+    cdef int64_t _clock_set_ms
+    cdef Py_ssize_t _batch_cost_bytes
+    cdef Py_ssize_t _events_max_bytes
 
     def __init__(self, server, int level, double long_s, limits):
         self._server = server
         self._otherwise = server.apply
         self._env = server.env
-        self._limits = limits
+        self._clock = server.env.clock
         self._log = server.log
         self._events = server.events
         self._cluster_clock = server.cluster_clock
@@ -46,6 +49,9 @@ cdef class OrdinaryBatches:
         self._clients = server.connections._by_number
         self._level = level
         self._long_s = long_s
+        self._clock_set_ms = limits.CLOCK_SET_MS
+        self._batch_cost_bytes = limits.BATCH_COST_BYTES
+        self._events_max_bytes = limits.EVENTS_KEPT_MAX_BYTES
 
     def received(self, ClientConnectionFields client not None, bytes data not None):
         """As ``ClientConnection.received``."""
@@ -85,7 +91,7 @@ cdef class OrdinaryBatches:
         batcher._scheduled = False
         if batcher._flying is not None or not self._queue._epoch:
             return
-        cdef double since_s = <double>self._env.clock() - cluster_clock._base_at
+        cdef double since_s = <double>self._clock() - cluster_clock._base_at
         cdef Batch batch = self._queue.seal(cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
         if batch is None:
             batcher._go_on()
@@ -112,9 +118,9 @@ cdef class OrdinaryBatches:
                 or not self._server._knows_cluster):
             self._otherwise(index, term, command)
             return
-        cdef double started = self._env.clock()
+        cdef double started = self._clock()
         cdef tuple applied = table.apply(command)
-        now = self._env.clock()
+        now = self._clock()
         cdef double took_s = <double>now - started
         time_ms = table.time_ms
         self._cluster_clock._last_ms, self._cluster_clock._last_at = time_ms, now
@@ -139,13 +145,13 @@ cdef class OrdinaryBatches:
         clock = history.clock
         known = clock.offset_ms
         cdef int64_t wall_ms = <int64_t>(<double>self._env.wall() * 1000)
-        if known is None or abs(wall_ms - <int64_t>time_ms - <int64_t>known) > <int64_t>self._limits.CLOCK_SET_MS:
+        if known is None or abs(wall_ms - <int64_t>time_ms - <int64_t>known) > self._clock_set_ms:
             if not self._log.replays(index):
                 clock.compare(time_ms, wall_ms, leading=self._batcher.serving)
-        cdef Py_ssize_t size = history._bytes + PyBytes_GET_SIZE(events) + <Py_ssize_t>self._limits.BATCH_COST_BYTES
+        cdef Py_ssize_t size = history._bytes + PyBytes_GET_SIZE(events) + self._batch_cost_bytes
         history._batches.append((history.next, events, time_ms, clock))
         history._bytes, history.next = size, next_event
-        if size > <Py_ssize_t>self._limits.EVENTS_KEPT_MAX_BYTES:
+        if size > self._events_max_bytes:
             history._trim()
         return 0
 

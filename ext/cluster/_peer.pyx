@@ -158,9 +158,7 @@ cdef inline uint8_t *put_array_head(uint8_t *at, uint64_t count) noexcept nogil:
     return write_big(at + 1, count, 2)
 
 
-def append_frame(
-    uint64_t term, double sent, uint64_t prev_index, uint64_t prev_term, uint64_t commit, object entries not None
-):
+cpdef bytes append_frame(uint64_t term, double sent, uint64_t prev_index, uint64_t prev_term, uint64_t commit, object entries):
     """An APPEND with its length prefix. ``entries``: a sequence of at most 65,535 (term, command).
 
     Raises:
@@ -189,7 +187,7 @@ def append_frame(
     return PyBytes_FromStringAndSize(<const char *>start, at - start)
 
 
-def ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, bint voter):
+cpdef bytes ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, bint voter):
     """An ACK with its length prefix."""
     cdef uint8_t room[FRONT_BYTES]
     cdef uint8_t *at = write_uint(put_array_head(room + 4, 6), ACK)

@@ -62,3 +62,23 @@ cdef class SegmentFields:
     cdef public object header, file
     cdef public uint64_t used
     cdef public bint begun
+
+
+cdef class SendingClockFields:
+    cdef public double last
+
+
+cdef class MessageFilterFields:
+    cdef public tuple _newest
+
+
+cdef class LeaderTransferFields:
+    cdef public object _target
+
+
+cdef class MemberChangesFields:
+    cdef public object current
+
+
+cdef class SnapshotReceiverFields:
+    cdef public object _incoming

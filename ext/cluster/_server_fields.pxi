@@ -32,3 +32,15 @@ cdef class ClientConnectionFields:
     cdef public object connection
     cdef public Py_ssize_t _frames_bytes, _unread_bytes
     cdef public bint _noted
+
+
+cdef class WaitQueuesFields:
+    cdef public Py_ssize_t count
+
+
+cdef class RequestHandlerFields:
+    cdef public Py_ssize_t revocations
+
+
+cdef class WatchHandlerFields:
+    cdef public object _groups, _due

@@ -125,10 +125,10 @@ def test_a_coordinator_that_closes_ends_its_watches_at_once() -> None:
         coordinator.watch(after=1)
 
 
-def test_a_slow_watch_gets_a_gap(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    with coordinator.watch() as watch:
+def test_a_slow_watch_gets_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events_module, "EVENTS_KEPT_MAX_BYTES", 2000)
+    with tenure.local() as coordinator, coordinator.watch() as watch:
         begun = watch.sequence
-        monkeypatch.setattr(events_module, "EVENTS_KEPT_MAX_BYTES", 2000)
         for number in range(40):
             hold(coordinator, f"job/{number}")
         gap = next(watch)

@@ -47,6 +47,19 @@ def test_both_forms_send_and_write_the_same_bytes(profile: str) -> None:
             assert play(profile, seed) == compiled
 
 
+def test_both_forms_give_short_and_long_records_the_same_checksum() -> None:
+    def written() -> object:
+        world = World()
+        world.form()
+        for size in range(400, 560):
+            world.propose("A", "x" * size)
+        return world["A"].drive.files()
+
+    compiled = written()
+    with in_python():
+        assert written() == compiled
+
+
 def taken_in_python(world: World) -> int:
     """How many messages the functions in Python take while a group of three commits ten entries."""
     with patch.object(messages, "decode", wraps=messages.decode) as decode:
