@@ -99,6 +99,9 @@ class Handle(HandleFields):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} slot={self.slot} token={self.token} {self.confidence}>"
 
+    def __copy__(self) -> Handle:
+        return self
+
     def _dropped(self) -> None:
         """Nobody has this handle any more, and its lease is still renewed."""
         state = self._state

@@ -4,8 +4,8 @@
 The functions in Python are the reference, and take everything else: see docs/architecture.md, Two forms of one step.
 Between two calls of Python, no other thread and no signal handler runs. Only the garbage collector may.
 
-Errors pass through ``finally`` where the reference has ``except``. After Cython's ``except``, a calling generator keeps whatever exception
-its own caller was handling.
+Usual errors pass through ``finally`` where the reference has ``except``. After Cython's ``except``, a calling generator keeps whatever
+exception its own caller was handling, as the ``__context__`` of later ones.
 """
 
 cimport cython

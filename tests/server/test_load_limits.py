@@ -213,13 +213,12 @@ def test_a_batch_that_took_long_is_followed_by_smaller_ones(monkeypatch: pytest.
 
         def apply(self, batch: bytes) -> Any:
             self.sizes.append(int.from_bytes(batch[4:8], "little"))
-            self.now += self.sizes[-1] * self.cost_s
+            Slow.now += self.sizes[-1] * self.cost_s
             return self._table.apply(batch)
 
     async def story(node: LocalNode) -> None:
         table = Slow(node.server.table)
         monkeypatch.setattr(node.server, "table", table)
-        monkeypatch.setattr(node.server.env, "clock", lambda: table.now)
         talker = await Talker().open(node, b"T" * 16)
         check = [int(Op.CHECK), b"c" * 16, b"job", 1]
 
@@ -239,6 +238,7 @@ def test_a_batch_that_took_long_is_followed_by_smaller_ones(monkeypatch: pytest.
         await ask_many()
         assert max(await ask_many()) == BATCH_MAX_OPS, "quick again, they are whole again"
 
+    monkeypatch.setattr("tenure.cluster.platform.env.boot_clock", lambda: Slow.now)
     on_a_node(story)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import gc
 import sys
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ def held() -> Any:
 
 ACTIONS: dict[str, Callable[[FakeCoordinator], object]] = {
     "returns": lambda _: (held().name, held().node_id, held().lease_time, held().slot),
+    "copies its lease": lambda _: copy.copy(held()).name,
     "returns an object": lambda _: range(3),
     "returns a generator": lambda _: (each for each in "ab"),
     "fails": lambda _: throw(ValueError("bad")),
@@ -71,6 +73,7 @@ def test_both_forms_end_a_run_alike(elector: str, action: str) -> None:
     compiled = play(elector, action)
     with in_python():
         assert play(elector, action) == compiled
+    assert compiled[0] != [TypeError, type(None)]
 
 
 def test_an_ordinary_run_calls_hardly_any_python() -> None:
