@@ -123,6 +123,12 @@ class LeaderLink(LeaderLinkFields):
         if self._search.hurry(self._env.clock()):
             self._look_soon()
 
+    def search_anew(self) -> None:
+        """A process has just died. If no leader is known, try every address without a pause: the first one may be that of the dead."""
+        if not self.leading:
+            self._search.begin(self._env.clock())
+            self._look_soon()
+
     def trouble(self) -> Trouble:
         """Why no reply comes, for error messages."""
         return self._search.trouble(self.connection.address if self.connection is not None else "", self.leading)

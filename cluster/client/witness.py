@@ -120,3 +120,4 @@ class Witness(LinkListener):
                 self._dispatcher.submit_background(NodeEndedRequest(each), now + ANSWER_S)
             else:
                 self._dispatcher.submit_background(ClientEndedRequest(each), now + REPORT_S)
+        self._dispatcher.link.search_anew()

@@ -14,7 +14,11 @@ import pytest
 import tenure
 from tenure.cluster.platform import processes
 from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
 from tests.cli.support_cli import environ
+from tests.client.fake_cluster import LOST_REQUEST
+from tests.client.support import World, story
 from tests.net.support import run
 from tests.support_cluster import NodeGroup
 from tests.unprivileged import run_as_anybody
@@ -171,3 +175,15 @@ def test_a_process_with_more_than_a_thousand_open_files_sees_who_runs() -> None:
     many += "files = [os.dup(1) for _ in range(1100)]\n"
     done = subprocess.run([sys.executable, "-c", many + FAMILY], env=environ(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_witness_that_first_dials_the_dead_node_goes_on_at_once(seed: int) -> None:
+    async def tell(world: World) -> None:
+        await world.advance(60)
+        world.cluster.always(Op.NODE_ENDED, LOST_REQUEST)
+        world.cluster.kill(world.cluster.leader)
+        world.coordinator._client.witness._report([BOOT_KEY_PREFIX.ljust(16, b"k")])
+        assert await world.until(lambda: world.cluster.of(Op.NODE_ENDED)) < 0.05
+
+    story(tell, seed=seed, leaks=False)
