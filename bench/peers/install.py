@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import importlib.util
+import json
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -40,8 +43,10 @@ def libraries() -> None:
         sys.path.append(str(LIBRARIES))
     if all(importlib.util.find_spec(name) for name in CLIENTS):
         return
-    hint = "or install the group yourself: pip install --group peers (pip 25.1 or later)"
-    run([sys.executable, "-m", "pip", "install", "--quiet", "--target", str(LIBRARIES), "--group", f"{ROOT}/pyproject.toml:peers"], hint)
+    # Not ``--group``, which needs pip 25.1. Not ``tomllib``, which needs Python 3.11.
+    (line,) = re.findall(r"^peers = (.*)$", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
+    wanted = json.loads(line)
+    run([sys.executable, "-m", "pip", "install", "--quiet", "--target", str(LIBRARIES), *wanted], f"or install {shlex.join(wanted)}")
     importlib.invalidate_caches()
 
 

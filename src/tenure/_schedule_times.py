@@ -6,6 +6,7 @@ from datetime import datetime, timezone, tzinfo
 from typing import Any, Final, Literal, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from tenure._extras import extra
 from tenure.cluster.client import arguments
 from tenure.cluster.errors import UsageError
 from tenure.cluster.protocol.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
@@ -38,10 +39,8 @@ class Cron:
     """The times of a cron expression, in one time zone. cronsim decides what happens when its clocks change."""
 
     def __init__(self, expression: object, zone: tzinfo) -> None:
-        try:
+        with extra("cron"):
             import cronsim
-        except ImportError as error:
-            raise UsageError("cron= needs the package cronsim", "pip install cronsim, or give every=") from error
         self._make: Any = cronsim.CronSim
         if not isinstance(expression, str):
             raise UsageError(f"cron is {type(expression).__name__}", 'give a text such as "30 4 * * *"')

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, Literal, Protocol, get_args, runtime_checkable
 
+from tenure._extras import extra
 from tenure.cluster.errors import UsageError
 
 __all__ = ["COUNTERS", "HISTOGRAMS", "MemoryMetrics", "Metrics", "Observed", "PrometheusMetrics"]
@@ -148,7 +149,7 @@ class LabelPolicy:
 
 
 class PrometheusMetrics:
-    """Metrics for Prometheus, with the package ``prometheus_client`` (``pip install prometheus_client``). Their names begin with
+    """Metrics for Prometheus, with the package ``prometheus_client`` (the extra ``prometheus``). Their names begin with
     ``tenure_``.
 
     Args:
@@ -164,12 +165,8 @@ class PrometheusMetrics:
     """
 
     def __init__(self, registry: Any = None, *, names: Names | Collection[str] = "omit") -> None:
-        try:
+        with extra("prometheus"):
             import prometheus_client as outside
-        except ImportError as error:
-            raise UsageError(
-                "PrometheusMetrics needs the package prometheus_client", "pip install prometheus_client"
-            ) from error
         if registry is not None and not isinstance(registry, outside.CollectorRegistry):
             shown = f"the class {registry.__name__}" if isinstance(registry, type) else type(registry).__name__
             raise UsageError(f"registry is {shown}", "give a prometheus_client.CollectorRegistry()")

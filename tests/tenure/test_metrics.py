@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import sys
 from typing import Any
 
 import prometheus_client
@@ -94,12 +93,6 @@ def test_other_ways_to_show_names_are_refused(names: Any) -> None:
 def test_what_is_no_registry_is_refused(registry: Any) -> None:
     with pytest.raises(UsageError, match="registry is"):
         PrometheusMetrics(registry)
-
-
-def test_prometheus_without_its_package_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    with pytest.raises(UsageError, match="pip install prometheus_client"):
-        PrometheusMetrics()
 
 
 def test_every_metric_has_its_labels_named() -> None:

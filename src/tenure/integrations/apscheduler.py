@@ -14,17 +14,19 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from apscheduler.events import EVENT_JOB_MAX_INSTANCES, EVENT_JOB_SUBMITTED, JobSubmissionEvent
-from apscheduler.executors.base import MaxInstancesReachedError
-from apscheduler.schedulers.asyncio import AsyncIOScheduler as _AsyncIOScheduler
-from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
-from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
-from apscheduler.schedulers.blocking import BlockingScheduler as _BlockingScheduler
-
+from tenure._extras import extra
 from tenure.cluster.client import Coordinator
 from tenure.cluster.errors import CoordinationError, LeaseLostError
 from tenure.latch import LeaderLatch
 from tenure.options import ElectionOptions
+
+with extra("apscheduler"):
+    from apscheduler.events import EVENT_JOB_MAX_INSTANCES, EVENT_JOB_SUBMITTED, JobSubmissionEvent
+    from apscheduler.executors.base import MaxInstancesReachedError
+    from apscheduler.schedulers.asyncio import AsyncIOScheduler as _AsyncIOScheduler
+    from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
+    from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
+    from apscheduler.schedulers.blocking import BlockingScheduler as _BlockingScheduler
 
 __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 

@@ -7,13 +7,15 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
 
-from celery import beat
-
+from tenure._extras import extra
 from tenure.cluster.client import Coordinator, Lease, Records
 from tenure.cluster.errors import CoordinationError, LeaseLostError
 from tenure.integrations._environment import connect_as_configured
 from tenure.latch import LeaderLatch
 from tenure.options import ElectionOptions
+
+with extra("celery"):
+    from celery import beat
 
 __all__ = ["Scheduler"]
 

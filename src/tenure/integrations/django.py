@@ -8,11 +8,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import close_old_connections
-from django.utils.module_loading import autodiscover_modules
-
+from tenure._extras import extra
 from tenure.cluster.client import Coordinator
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.env import process_id
@@ -21,6 +17,12 @@ from tenure.integrations._environment import connect_as_configured
 from tenure.options import ElectionOptions
 from tenure.results import ActionFailed, LeaseLost, Skipped
 from tenure.schedules import Schedule, leader_scheduled
+
+with extra("django"):
+    from django.conf import settings
+    from django.core.management.base import BaseCommand, CommandError, CommandParser
+    from django.db import close_old_connections
+    from django.utils.module_loading import autodiscover_modules
 
 __all__ = ["LeaderCommand", "coordinator", "scheduled", "start_schedules"]
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from opentelemetry import metrics, trace
-from opentelemetry.trace import Span, StatusCode
-
+from tenure._extras import extra
 from tenure.listeners import ElectionEvent, ElectionListener
 from tenure.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Names
+
+with extra("opentelemetry"):
+    from opentelemetry import metrics, trace
+    from opentelemetry.trace import Span, StatusCode
 
 __all__ = ["OpenTelemetryMetrics", "TracingListener"]
 

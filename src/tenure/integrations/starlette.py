@@ -9,16 +9,18 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
-from starlette.exceptions import HTTPException
-from starlette.requests import HTTPConnection
-from starlette.responses import JSONResponse, Response
-
 from tenure import aio
 from tenure._cancellation import until_done
+from tenure._extras import extra
 from tenure.aio_latch import AsyncLeaderLatch
 from tenure.cluster.client import AsyncCoordinator, AsyncLease
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.options import ElectionOptions
+
+with extra("starlette"):
+    from starlette.exceptions import HTTPException
+    from starlette.requests import HTTPConnection
+    from starlette.responses import JSONResponse, Response
 
 __all__ = ["Leadership", "healthz", "leader", "lifespan", "readyz"]
 

@@ -9,17 +9,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias
 
-from starlette.applications import Starlette
-from starlette.exceptions import HTTPException
-from starlette.requests import Request
-from starlette.responses import JSONResponse, RedirectResponse, Response, StreamingResponse
-from starlette.routing import Route
-
+from tenure._extras import extra
 from tenure.cluster.cli.output import plain
 from tenure.cluster.client import AsyncCoordinator, Coordinator
 from tenure.cluster.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.snapshots import Snapshots
+
+with extra("web"):
+    from starlette.applications import Starlette
+    from starlette.exceptions import HTTPException
+    from starlette.requests import Request
+    from starlette.responses import JSONResponse, RedirectResponse, Response, StreamingResponse
+    from starlette.routing import Route
 
 Role: TypeAlias = Literal["viewer", "admin"]
 
@@ -217,9 +219,10 @@ async def _alive(request: Request) -> Response:
 
 async def _metrics(request: Request) -> Response:
     try:
-        from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
-    except ImportError:
-        raise HTTPException(501, "metrics need the package prometheus_client") from None
+        with extra("prometheus"):
+            from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+    except ImportError as error:
+        raise HTTPException(501, str(error)) from None
     return Response(generate_latest(), media_type=CONTENT_TYPE_LATEST)
 
 
