@@ -93,9 +93,9 @@ class AcquireRequest(Request):
     def settles(self, reply: Reply) -> bool:
         # Until its caller has the lease, an interrupt must give it back.
         self.unknown = reply[0] == Status.OK
-        ordinary = self.unknown or (reply[0] == Status.HELD and not self.spec.wait_ms)
+        expected = self.unknown or (reply[0] == Status.HELD and not self.spec.wait_ms)
         # A client that closes waits for its holders. After that it does not look for new ones.
-        return ordinary and not self._dispatcher.closing
+        return expected and not self._dispatcher.closing
 
     def taken_over(self) -> None:
         self._dispatcher.open_calls[self] = None

@@ -228,7 +228,7 @@ def acquire_spec(
 ) -> AcquireSpec:
     """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
     try:
-        numbers = checked_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
+        numbers = _checked_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
     except TypeError:
         # Something unhashable, which is refused there.
         numbers = grant_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
@@ -249,7 +249,7 @@ def grant_numbers(
 
 
 # A program acquires with few different numbers, again and again. ``typed``: True is not 1.
-checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
+_checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
 
 
 def watch_spec(prefixed: object, after: object, extended: object) -> tuple[bytes, int | None, bool]:

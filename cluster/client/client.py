@@ -8,7 +8,6 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
-from tenure.cluster._client import OrdinaryCalls
 from tenure.cluster.client import arguments
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.connector import Connector
@@ -47,7 +46,6 @@ class Client:
         timeout_s: how long finding out what happened may take, where a verb has no timeout of its own.
         node_id: what people see of this process, where a verb names no other.
         alive: whether the client can still answer.
-        ordinary: the compiled form of ordinary calls, if it is in use: see ``ordinary.py``.
     """
 
     def __init__(
@@ -75,7 +73,6 @@ class Client:
         self.witness = Witness(env, self.dispatcher)
         self.shutdown = shutdown(self.sessions, self.registrations, io, at_close)
         self.alive = self.shutdown.alive
-        self.ordinary: OrdinaryCalls | None = None
 
     def let_others_watch(self, cluster_id: bytes) -> None:
         """See ``connect.watched``."""

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from types import MethodType
+from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
-from tenure.cluster._client import NodeConnectionFields
 from tenure.cluster.client.request import Request
 from tenure.cluster.platform.ports import Connection, Env, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
@@ -31,7 +29,7 @@ ASKED_MAX_BYTES: Final = 512
 # Requests of callers' own threads have numbers of their own, above all others.
 ASKED_FROM: Final = 1 << 40
 _PING = (int(Op.PING),)
-asked_numbers: Final = itertools.count(ASKED_FROM)
+_asked_numbers: Final = itertools.count(ASKED_FROM)
 
 
 def checked_reply(reply: Any) -> list[Any]:
@@ -42,9 +40,6 @@ def checked_reply(reply: Any) -> list[Any]:
 
 
 class ConnectionOwner(Protocol):
-    receive: Callable[[NodeConnection, bytes], None]
-    """``NodeConnection.received``, or its compiled form."""
-
     def replied(self, connection: NodeConnection, request: Request, reply: list[Any], base: float) -> None:
         """``base``: when the frame was sent from which the reply's times count, by the env's clock."""
 
@@ -86,7 +81,7 @@ class SentLog:
         return self._times[index] if index >= 0 else None
 
 
-class NodeConnection(NodeConnectionFields):
+class NodeConnection:
     """Takes over an open connection. ``address`` is where the client connected, ``node_id`` the node's own id."""
 
     def __init__(self, env: Env, stream: Connection, welcome: Welcome, address: str, owner: ConnectionOwner) -> None:
@@ -111,7 +106,7 @@ class NodeConnection(NodeConnectionFields):
         self.heard_at = env.clock()
         self.round_trip_s = 0.0
         stream.on_closed = self._on_closed
-        stream.on_data = MethodType(owner.receive, self)
+        stream.on_data = self.received
 
     def ask(self, request: Request, operation: Sequence[Any], epoch: int, now: float, *, wait: bool) -> bytes | None:
         """Send a request, on its caller's thread if nobody else uses the connection, and maybe ``wait`` for the reply there.
@@ -120,7 +115,7 @@ class NodeConnection(NodeConnectionFields):
             The reply's payload. Empty: the I/O thread will read it. None: it is too much, and nothing was sent.
         """
         waiting = self.waiting
-        rid = request.rid = next(asked_numbers)
+        rid = request.rid = next(_asked_numbers)
         request.sent_at = now
         request.asked_among = waiting
         data = frame(pack((rid, epoch, operation)))

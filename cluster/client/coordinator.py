@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from tenure.cluster.client import arguments, operations
 from tenure.cluster.client.acquire import AcquireRequest
@@ -16,7 +16,6 @@ from tenure.cluster.client.lease import AsyncLease, Lease
 from tenure.cluster.client.lease_history import HistoryListing, LeasePeriod
 from tenure.cluster.client.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.cluster.client.members import AsyncMembers, Members
-from tenure.cluster.client.ordinary import use_compiled_form
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.schedules import AsyncSchedules, Schedules
 from tenure.cluster.client.shutdown import Shutdown
@@ -71,7 +70,6 @@ class Coordinator(CandidateVerbs):
             env = io.env
         shutdown = self._shutdown_type
         client = Client(env, connector, timeout_s=timeout_s, node_id=node_id, role=role, io=io, at_close=at_close, shutdown=shutdown)
-        use_compiled_form(client)
         super().__init__(client)
 
     @property
@@ -513,10 +511,6 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             self._client.shutdown.begin_and_end(CLOSE_LIMIT_S)
         else:
             await self.close()
-
-
-ORIGINAL_VERBS: Final = {"acquire": Coordinator.acquire, "release": Lease.release}
-"""By these, electors know whether a user's test has replaced one."""
 
 
 def _check_limit(name: str, max_leaders: int, found: set[int]) -> None:

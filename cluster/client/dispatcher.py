@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence, Sized
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from tenure.cluster._client import DispatcherFields
 from tenure.cluster.client.connection import NodeConnection, checked_reply
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.deadlines import Deadlines
@@ -88,7 +87,7 @@ class OpenCall(Protocol):
     def close(self) -> None: ...
 
 
-class Dispatcher(DispatcherFields, LinkOwner):
+class Dispatcher(LinkOwner):
     """The requests of one client.
 
     Attributes:
@@ -190,7 +189,7 @@ class Dispatcher(DispatcherFields, LinkOwner):
         """Send a request on its caller's thread. Returns False if the I/O thread has to begin it.
 
         If nobody else waits for a reply, a blocked caller reads it itself. The I/O thread takes the request over if anything but a quick
-        and ordinary reply comes.
+        and expected reply comes.
         """
         link = self.link
         connection = link.connection

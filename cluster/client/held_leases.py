@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.cluster._client import HeldLeasesFields
 from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.lease_state import RENEW_AT, WARN_AT, LeaseSession, LeaseState
 from tenure.cluster.errors import LossReason
@@ -24,7 +23,7 @@ REVOKED_KEPT: Final = 256
 LATE_TIMER_MIN_S: Final = 1.5
 
 
-class HeldLeases(HeldLeasesFields, LinkListener):
+class HeldLeases(LinkListener):
     """All leases of one client.
 
     Attributes:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from tenure.cluster._client import LeaderLinkFields
 from tenure.cluster.client.connection import NodeConnection
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.leader_search import LeaderSearch
@@ -67,7 +65,7 @@ class LinkOwner(Protocol):
         """Called a few times a second, while the link is needed."""
 
 
-class LeaderLink(LeaderLinkFields):
+class LeaderLink:
     """One client's connection to the raft leader.
 
     Attributes:
@@ -83,7 +81,6 @@ class LeaderLink(LeaderLinkFields):
         self._hello = hello
         self._owner = owner
         self.chunk_done = owner.chunk_done
-        self.receive: Callable[[NodeConnection, bytes], None] = NodeConnection.received
         self._search = LeaderSearch(list(connector.endpoints), env.random)
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._search_timer: Handle | None = None

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
+import weakref
 from types import TracebackType
 
-from tenure.cluster._client import HandleFields
 from tenure.cluster.client import arguments, replies
 from tenure.cluster.client.client import Client
 from tenure.cluster.client.handover import ExportRequest
@@ -28,10 +29,22 @@ def outcome_of(error: BaseException | None) -> Outcome:
     return Outcome.FAILED if isinstance(error, Exception) else Outcome.CANCELLED
 
 
-class Handle(HandleFields):
+def _dropped(state: LeaseState, _: object) -> None:
+    """Nobody has the handle any more. Its work may still run, so the lease is not released."""
+    if not state.reason:
+        logger.warning(
+            "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
+            state.shown, state.token,
+        )  # fmt: skip
+
+
+class Handle:
     """What both kinds of leases share: everything that does not wait. Any thread may use it."""
 
     __slots__ = {
+        "__weakref__": None,
+        "_client": None,
+        "_state": None,
         "lost": "Set when the lease ends before you release it. Threads and tasks can wait for it; it has a ``reason`` and a ``detail``.",
     }
 
@@ -39,6 +52,9 @@ class Handle(HandleFields):
         self._client = client
         self._state = state
         self.lost = LostEvent(state)
+        if state.auto_extend and state.handle is None:
+            # No ``__del__``: it would run for every lease, and Python ignores a Ctrl-C that arrives in it.
+            state.handle = weakref.ref(self, functools.partial(_dropped, state))
 
     @property
     def name(self) -> str:
@@ -101,16 +117,6 @@ class Handle(HandleFields):
 
     def __copy__(self) -> Handle:
         return self
-
-    def _dropped(self) -> None:
-        """Nobody has this handle any more, and its lease is still renewed."""
-        state = self._state
-        if not self._client.dispatcher.closing:
-            # The work may be dead, or may run on without the handle. A lease is never released while work may run under it.
-            logger.warning(
-                "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
-                state.shown, state.token,
-            )  # fmt: skip
 
     def _extension(self, lease_time: object) -> ExtendRequest:
         state, client = self._state, self._client

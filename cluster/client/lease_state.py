@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Literal, Protocol
 
-from tenure.cluster._client import LeaseFields
 from tenure.cluster.errors import LossReason
 from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.limits import CLOCK_DRIFT
@@ -75,7 +74,7 @@ class LeaseOwner(Protocol):
         """A look at the clock found that the lease is over."""
 
 
-class LeaseState(LeaseFields):
+class LeaseState:
     """One granted lease. ``Lease`` and ``AsyncLease`` are views of it.
 
     Attributes:
@@ -88,9 +87,8 @@ class LeaseState(LeaseFields):
         detail: what was known when it ended: see ``LostEvent.detail``.
         told: it ended against the holder's will, so ``lost`` is set.
         given_back: the holder has released it, or was never reached.
+        handle: a weak reference to the caller's handle, whose callback warns if the caller drops a lease that is still renewed.
     """
-
-    __slots__ = ()
 
     def __init__(
         self, owner: LeaseOwner, name: bytes, acq_id: bytes, token: int, slot: int, node_id: bytes, lease_ms: int, auto_extend: bool
@@ -114,6 +112,7 @@ class LeaseState(LeaseFields):
         self.warned = False
         self.warnings = 0
         self.timer: Handle | None = None
+        self.handle: object = None
         self.callbacks: dict[object, Callable[[], object]] | None = None
 
     @property
@@ -178,7 +177,7 @@ class LeaseState(LeaseFields):
         with self.owner.guard:
             if self.given_back:
                 return None
-            self.given_back = True
+            self.given_back, self.handle = True, None
             reason = self.reason
             if not reason:
                 self.reason = how

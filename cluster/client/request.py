@@ -58,7 +58,7 @@ class Request(Awaited):
         return False
 
     def settles(self, reply: Reply) -> bool:
-        """Whether this reply is an ordinary one, which ``on_reply`` may handle on any thread."""
+        """Whether this reply belongs to the fast path, which ``on_reply`` may handle on any thread."""
         return False
 
     def taken_over(self) -> None:

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
-from tenure.cluster._client import ThreadWaiterFields
 from tenure.cluster.errors import Indeterminate
 
 logger = logging.getLogger(__name__)
@@ -79,7 +78,7 @@ def _at_once(work: Callable[[], object]) -> None:
     work()
 
 
-class ThreadWaiter(ThreadWaiterFields):
+class ThreadWaiter:
     """A blocked thread.
 
     Attributes:
@@ -89,7 +88,7 @@ class ThreadWaiter(ThreadWaiterFields):
         soon: ``Dispatcher.wake_soon``, if the thread waits for just this one request. Only then it ``reads``.
     """
 
-    __slots__ = ()
+    __slots__ = ("_error", "_lock", "_soon", "_value", "done", "reads")
 
     def __init__(self, soon: Callable[[Callable[[], object]], object] = _at_once) -> None:
         report_blocked_loop()

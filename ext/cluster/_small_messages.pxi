@@ -1,4 +1,4 @@
-# Writes and reads small messages of the usual types in msgpack. Included by _codec.pyx and _client.pyx.
+# Writes and reads small messages of the usual types in msgpack. Included by _codec.pyx.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t

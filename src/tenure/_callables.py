@@ -17,9 +17,9 @@ from typing import Any
 from tenure.cluster.errors import UsageError
 
 _LAZY = "its body would run later, without the lease"
-LATER = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_LATER = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
 # Types of values that are no unfinished work, whatever they contain.
-DONE = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))
+_DONE = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))
 
 
 def check_sync(action: Callable[..., object]) -> None:
@@ -60,7 +60,7 @@ def check_async(action: Callable[..., object]) -> None:
 
 def check_returned(action: Callable[..., object], value: object) -> UsageError | None:
     """Return an error if a plain function returned work that has not run yet. That work is cancelled, if possible."""
-    if type(value) in DONE:
+    if type(value) in _DONE:
         return None
     if inspect.iscoroutine(value):
         kind, hint = "a coroutine", "it was closed before it ran; use AsyncLeaderElector for it"
@@ -101,7 +101,7 @@ def _flags(action: Any) -> int | None:
     """Return the kind of an ordinary function or method, as nearly all actions are. None: it takes ``inspect`` to tell."""
     function = action.__func__ if type(action) is MethodType else action
     # An attribute may mark a function as something else.
-    return function.__code__.co_flags & LATER if type(function) is FunctionType and not function.__dict__ else None
+    return function.__code__.co_flags & _LATER if type(function) is FunctionType and not function.__dict__ else None
 
 
 def _innermost(action: Any) -> Any:

@@ -66,7 +66,6 @@ class ElectorBase(Generic[Opt]):
     def options(self, options: Opt) -> None:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
-        self._runner: Callable[..., Any] | None = None
         agreed = {"same_max_leaders": True} if isinstance(options, GroupElectionOptions) and options.same_max_leaders else {}
         self._arguments = {
             **agreed,

@@ -1,7 +1,6 @@
 """Blocking electors: the action runs in the calling thread.
 
 A signal handler may raise between any two instructions of acquire, run and release. ``_run`` decides what the end of a run means.
-``OrdinaryRuns`` is the compiled form of ``_value`` (docs/architecture.md, Two forms of one step).
 """
 
 from __future__ import annotations
@@ -12,14 +11,11 @@ from collections.abc import Callable
 from typing import Any, Generic, Literal, ParamSpec, TypeVar, overload
 
 from tenure import context
-from tenure._callables import DONE, LATER, check_returned, check_sync
+from tenure._callables import check_returned, check_sync
 from tenure._elector_base import ElectorBase, GroupElector, Opt, SingleElector, holder_of
 from tenure._run import HOLDER_TIMEOUT_S, Run, lost_error, not_granted
-from tenure.cluster._client import KnownToRuns, OrdinaryRuns
-from tenure.cluster.client import Coordinator, Lease, LostEvent, arguments, on_io_thread
-from tenure.cluster.client.coordinator import ORIGINAL_VERBS
+from tenure.cluster.client import Lease, on_io_thread
 from tenure.cluster.errors import CoordinationError, UsageError
-from tenure.cluster.protocol.codes import Outcome
 from tenure.options import ElectionOptions, GroupElectionOptions
 from tenure.results import RunResult
 
@@ -75,28 +71,6 @@ class BlockingMixin(LeadingMixin[Opt]):
             UsageError: a bad name or action.
             BaseException: the action's own exception, unchanged, after the release.
         """
-        value: T | None = (self._runner or self._prepare())(self, name, action, args, kwargs)
-        return value
-
-    def _prepare(self) -> Callable[..., Any]:
-        """Choose what carries out ``run_if_leader`` with these options: the compiled form if it fits, or else ``_value``."""
-        coordinator = self._coordinator
-        # Not ``isinstance``, which a mock passes.
-        calls = coordinator._client.ordinary if issubclass(type(coordinator), Coordinator) else None
-        # These ask something anew for each run.
-        varies = callable(self.options.node_id) or "same_max_leaders" in self._arguments or type(self)._attempt is not ElectorBase._attempt
-        if calls is None or varies or self._observers:
-            self._runner = BlockingMixin._value
-        else:
-            asked = self._request()
-            spec = arguments.acquire_spec(
-                (), asked["lease_time"], asked["wait_time"], asked["max_leaders"], asked["min_lease_time"], asked["auto_extend"],
-                asked["metadata"], asked["node_id"], coordinator._client.node_id,
-            )  # fmt: skip
-            self._runner = OrdinaryRuns(calls, coordinator, spec, _KNOWN).run
-        return self._runner
-
-    def _value(self, name: str, action: Callable[..., T], args: tuple[object, ...], kwargs: dict[str, object]) -> T | None:
         return self._run(name, action, args, kwargs).value()
 
     def run_if_leader_result(
@@ -266,26 +240,6 @@ def _release(run: Run[T], granted: list[Lease | None]) -> None:
             except UsageError:
                 lease.release_soon(outcome)
     except CoordinationError as error:
-        _unconfirmed(lease, error)
+        # The work is done, and the caller gets its result. The lease will expire.
+        log.warning("release.unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)
     run.released = True
-
-
-def _unconfirmed(lease: Lease, error: CoordinationError) -> None:
-    """The work is done, and the caller gets its result. The lease will expire."""
-    log.warning("release.unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)
-
-
-_KNOWN = KnownToRuns(
-    Run=Run,
-    Lease=Lease,
-    LostEvent=LostEvent,
-    CoordinationError=CoordinationError,
-    release_run=_release,
-    unconfirmed=_unconfirmed,
-    check_returned=check_returned,
-    leases=context.leases,
-    DONE=DONE,
-    LATER=LATER,
-    COMPLETED=Outcome.COMPLETED,
-    **ORIGINAL_VERBS,
-)

@@ -371,7 +371,6 @@ def test_a_session_lives_while_an_acquisition_waits_for_it() -> None:
 @pytest.mark.shows("A9")
 def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.client.dispatcher.IN_FLIGHT_MAX", 5)
-    monkeypatch.setattr("tenure.cluster.client.ordinary._KNOWN.IN_FLIGHT_MAX", 5)
 
     async def tell(world: World) -> None:
         lease = await held(world, "job", 3)

@@ -1,4 +1,4 @@
-"""Nodes and clients without the compiled forms of functions that also exist in Python."""
+"""Nodes without the compiled forms of functions that also exist in Python."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from tenure.cluster.platform.compiled import Reference
 
 
 def in_python() -> AbstractContextManager[object]:
-    """Nodes and clients that start meanwhile use the functions in Python only."""
+    """Nodes that start meanwhile use the functions in Python only."""
     return patch.object(Reference, "describes", return_value=False)

@@ -19,7 +19,6 @@ from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, Us
 from tenure.cluster.net.connection import SharedConnection
 from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.protocol.limits import ACQUIRE_ALL_MAX_NAMES
-from tests.lab.forms import in_python
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -32,9 +31,9 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
         yield nodes
 
 
-@pytest.fixture(params=[contextlib.nullcontext, in_python], ids=["compiled", "python"])
-def coordinator(group: NodeGroup, request: pytest.FixtureRequest) -> Iterator[tenure.Coordinator]:
-    with request.param(), tenure.connect(group.endpoints, role="admin") as opened:
+@pytest.fixture
+def coordinator(group: NodeGroup) -> Iterator[tenure.Coordinator]:
+    with tenure.connect(group.endpoints, role="admin") as opened:
         yield opened
 
 
@@ -144,29 +143,6 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(group: N
             thread.join(10)
             assert not thread.is_alive()
     assert list(coordinator.leases("closing-")) == []
-
-
-def test_a_signal_handler_may_use_the_coordinator_while_its_thread_asks(
-    group: NodeGroup, coordinator: tenure.Coordinator
-) -> None:
-    seen: list[object] = []
-
-    def handler(*_: object) -> None:
-        node.resume()
-        with coordinator.acquire("in-the-handler") or pytest.fail("not granted"):
-            seen.append(None)
-
-    (node,) = group.nodes
-    before = signal.signal(signal.SIGALRM, handler)
-    try:
-        with coordinator.acquire("outer") or pytest.fail("not granted"):
-            node.pause()
-            signal.setitimer(signal.ITIMER_REAL, 0.05)
-            with coordinator.acquire("inner") or pytest.fail("not granted"):
-                assert len(seen) == 1
-    finally:
-        node.resume()
-        signal.signal(signal.SIGALRM, before)
 
 
 def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(group: NodeGroup, coordinator: tenure.Coordinator) -> None:

@@ -8,11 +8,13 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
 from tenure import (
     ActionFailed,
+    Coordinator,
     Elected,
     ElectionOptions,
     LeaderElector,
@@ -314,6 +316,12 @@ def test_one_elector_serves_many_threads() -> None:
     assert len(seen) == 8
     assert all(seen.values())
     assert not coordinator.held
+
+
+def test_user_can_mock_the_whole_coordinator() -> None:
+    coordinator = create_autospec(Coordinator, instance=True)
+    coordinator.blocking, coordinator.acquire.return_value = coordinator, None
+    assert LeaderElector(coordinator).run_if_leader("job", lambda: 1) is None
 
 
 def test_an_acquire_that_a_test_replaces_after_the_first_run_is_called(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,6 @@ from tenure import LeaderElector
 from tenure.cluster.client.results import TaskWaiter
 from tenure.cluster.platform.env import new_loop
 from tenure.cluster.protocol.codes import Outcome
-from tests.lab.forms import in_python
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.tenure.fake_coordinator import FakeCoordinator
@@ -165,12 +164,10 @@ def test_an_interrupt_at_any_instruction_leaves_no_lease(run: Callable[[Any, lis
     assert at > 100
 
 
-@pytest.fixture(params=["local", "connected", "connected, in Python"])
+@pytest.fixture(params=["local", "connected"])
 def client(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
     """In one process, the I/O thread writes and reads. A connected caller's own thread does."""
     with contextlib.ExitStack() as stack:
-        if request.param.endswith("in Python"):
-            stack.enter_context(in_python())
         if request.param == "local":
             yield stack.enter_context(tenure.local())
         else:
