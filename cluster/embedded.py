@@ -71,7 +71,6 @@ def node_config(
     tls: Tls | None,
     insecure: bool,
     advertise: str | None,
-    weight: int,
     rhythm: str,
     metrics: str | None,
     metrics_names: Iterable[str],
@@ -94,7 +93,6 @@ def node_config(
         secrets=Secrets.of(secret),
         tls=tls,
         insecure=flag(insecure, "insecure"),
-        weight=weight,
         election_min_s=shortest_s,
         election_max_s=longest_s,
         heartbeat_s=heartbeat_s,
@@ -120,7 +118,6 @@ def join(
     tls: Tls | None = None,
     insecure: bool = False,
     advertise: str | None = None,
-    weight: int = 1,
     election: str = "default",
     metrics: str | None = None,
     metrics_names: Iterable[str] = (),
@@ -140,7 +137,6 @@ def join(
         tls: files for TLS. None: no TLS.
         insecure: let other machines connect without a secret or TLS.
         advertise: the address under which the other nodes reach this one, if that is not ``listen``.
-        weight: 0 to 1,000. Leadership of the raft group moves to the heaviest member that is up to date.
         election: how long the group waits for a silent leader: ``"default"`` (0.3 to 0.6 s), ``"low"`` or ``"region"`` (see ``ELECTIONS``).
         metrics, metrics_names: an address for Prometheus to scrape, and the names that the page may show with their holders.
         ready_timeout: seconds to wait for a raft leader, 0 to 1 day. 0 returns at once, so that your program starts although the
@@ -156,7 +152,7 @@ def join(
         CoordinationError: the data directory is damaged, or the node had to stop (a full disk, a removal from the raft group).
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, weight, election, metrics, metrics_names
+        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
     )
     patience_s = limit_s(ready_timeout, "ready_timeout")
     report_blocked_loop()

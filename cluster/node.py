@@ -21,7 +21,6 @@ from tenure.cluster.protocol.limits import (
     ELECTION_TIMEOUT_MAX_S,
     ELECTION_TIMEOUT_MIN_S,
     HEARTBEAT_S,
-    NODE_WEIGHT_MAX,
     PEERS_MAX,
 )
 from tenure.cluster.server.holders import Holders
@@ -57,7 +56,6 @@ class NodeConfig:
     secrets: Secrets = NO_SECRETS
     tls: Tls | None = None
     insecure: bool = False
-    weight: int = 1
     election_min_s: float = ELECTION_TIMEOUT_MIN_S
     election_max_s: float = ELECTION_TIMEOUT_MAX_S
     heartbeat_s: float = HEARTBEAT_S
@@ -100,8 +98,6 @@ class NodeConfig:
                 f"election timeout {self.election_min_s}-{self.election_max_s} s does not fit a heartbeat of {self.heartbeat_s} s",
                 "the shortest must be more than three heartbeats, and less than the longest",
             )
-        if type(self.weight) is not int or not 0 <= self.weight <= NODE_WEIGHT_MAX:
-            raise UsageError(f"weight={self.weight!r} is not a weight", f"give a whole number from 0 to {NODE_WEIGHT_MAX}")
         for name in self.metrics_names:
             if not isinstance(name, str) or not is_valid_name(name.encode("utf-8", "replace")):
                 raise UsageError(f"metrics_names has {name!r}, which is not a valid name", "give the names as they are acquired")
@@ -159,7 +155,6 @@ class Node:
                 election_max_s=config.election_max_s,
                 heartbeat_s=config.heartbeat_s,
                 ephemeral=config.ephemeral,
-                weight=config.weight,
             ),
             storage,
             self.server,

@@ -227,7 +227,6 @@ def join_or_connect(
     tls: Tls | None = None,
     insecure: bool = False,
     advertise: str | None = None,
-    weight: int = 1,
     election: str = "default",
     metrics: str | None = None,
     metrics_names: Iterable[str] = (),
@@ -259,7 +258,7 @@ def join_or_connect(
             raft group). The message gives the reason.
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, weight, election, metrics, metrics_names
+        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
     )
     socket = _socket_address(socket_path)
     patience_s = limit_s(ready_timeout, "ready_timeout")

@@ -24,9 +24,9 @@ def _show(args: argparse.Namespace, coordinator: Coordinator, done: str = "") ->
     if args.json:
         emit_json({"members": plain(members)})
         return 0
-    rows = [(m.node_id, m.role, m.weight, yes_no(m.voter), yes_no(m.connected), m.match_index, m.lag) for m in members]
+    rows = [(m.node_id, m.role, yes_no(m.voter), yes_no(m.connected), m.match_index, m.lag) for m in members]
     emit(f"{done}\n\n" if done else "")
-    emit(table(("member", "role", "weight", "votes", "connected", "match", "lag"), rows))
+    emit(table(("member", "role", "votes", "connected", "match", "lag"), rows))
     return 0
 
 
@@ -60,7 +60,7 @@ ACTIONS = {
         """
 Show the members of the raft group, as the raft leader sees them. Nodes that are joining or leaving are listed, too.
 
-weight: the heaviest member that is up to date leads. votes: a member that lost its data does not vote until it has caught up.
+votes: a member that lost its data does not vote until it has caught up.
 match, lag: how far the member's log reaches, and how many entries it lacks.
 """,
         """

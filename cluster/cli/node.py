@@ -15,7 +15,6 @@ from tenure.cluster.cli.options import (
     Parser,
     address,
     addresses,
-    count,
     log_level,
     name_list,
     read_tls,
@@ -23,7 +22,6 @@ from tenure.cluster.cli.options import (
 )
 from tenure.cluster.cli.output import BackgroundWriter
 from tenure.cluster.errors import UsageError
-from tenure.cluster.protocol.limits import NODE_WEIGHT_MAX
 
 if TYPE_CHECKING:
     from tenure.cluster.node import NodeConfig
@@ -63,9 +61,6 @@ OPTIONS = (
     *TLS,
     Option("--insecure", "let other machines connect without a secret or TLS"),
     Option(
-        "--weight", "0 to 1000; the heaviest node that is up to date leads the raft group", count(0, NODE_WEIGHT_MAX), 1, metavar="W"
-    ),
-    Option(
         "--election-timeout",
         "seconds without a raft leader, at random up to twice as many, before this node asks for votes",
         seconds(0.05, 60),
@@ -102,7 +97,6 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
         secrets=args.secret_file or NO_SECRETS,
         tls=read_tls(args),
         insecure=bool(args.insecure),
-        weight=args.weight,
         election_min_s=args.election_timeout,
         election_max_s=2 * args.election_timeout,
         # Followers must hear several heartbeats before one of them asks for votes.

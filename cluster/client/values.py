@@ -167,7 +167,6 @@ class MemberInfo:
         voter: whether the member counts for majorities. After losing its data it does not, until it has caught up.
         connected: whether the raft leader is connected to it.
         match_index, lag: how far its log is known to agree with the leader's, and by how many entries it is behind.
-        weight: leadership moves to the heaviest member that could lead.
     """
 
     node_id: str
@@ -176,7 +175,6 @@ class MemberInfo:
     connected: bool
     match_index: int
     lag: int
-    weight: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +292,7 @@ def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:
     return tuple(
         MemberInfo(
             str(member["node_id"]), str(member["role"]), bool(member["voter"]), bool(member["connected"]),
-            int(member["match_index"] or 0), int(member["lag"] or 0), int(member.get("weight", 1)),
+            int(member["match_index"] or 0), int(member["lag"] or 0),
         )
         for member in fields["members"]
     )  # fmt: skip

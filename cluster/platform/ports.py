@@ -129,7 +129,7 @@ class Hello:
         incarnation: 16 bytes: the id of a peer's data directory, or of a client's process.
         cluster_id: 16 bytes, or empty while it is unknown.
         info: for peers: ``{"blank": bool, "joined": bool, "formed": {node id: incarnation}, "peers": [node id, …],
-            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "weight": int}``. For ``silence_ms`` after it has heard a
+            "member_since": [int, int], "wall_ms": int, "silence_ms": int}``. For ``silence_ms`` after it has heard a
             leader, the peer refuses its vote.
     """
 

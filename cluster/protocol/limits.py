@@ -94,7 +94,6 @@ WATCHERS_MAX: Final = 10_000
 WAITER_UNHEARD_S: Final = 2.0
 PEERS_MAX: Final = 15
 MEMBERS_MAX: Final = 15
-NODE_WEIGHT_MAX: Final = 1_000
 
 # Timing of the raft group, in seconds.
 ELECTION_TIMEOUT_MIN_S: Final = 0.3

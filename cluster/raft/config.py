@@ -43,7 +43,6 @@ class RaftConfig:
         compact_bytes: the log is compacted when it has grown by this much.
         tail_bytes: this much of the log is kept before a snapshot, for followers that are slightly behind.
         ephemeral: nothing is kept on disk; each start is a new incarnation.
-        weight: leadership moves to the heaviest member that could lead (see ``LeaderTransfer.prefer_heavier``).
     """
 
     node_id: str
@@ -55,7 +54,6 @@ class RaftConfig:
     compact_bytes: int = COMPACT_BYTES
     tail_bytes: int = TAIL_BYTES
     ephemeral: bool = False
-    weight: int = 1
 
     def __post_init__(self) -> None:
         if not self.peers and not self.single:

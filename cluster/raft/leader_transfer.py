@@ -1,4 +1,4 @@
-"""Giving leadership to another member: on request, or to a heavier one that could lead."""
+"""Giving leadership to another member: on request, or because this node's disk hangs."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ Settled = Callable[[ChangeOutcome], None]
 DONE: Final = ChangeOutcome("done")
 UNSURE: Final = ChangeOutcome("unsure")
 
-PREFERENCE_ROUNDS: Final = 20
-"""Leadership moves to a heavier member when this node has led, and that one was connected, for this many of the longest election timeouts:
-12 s by default. So a member that comes and goes does not take leadership with it more often than that."""
+PATIENCE_ROUNDS: Final = 20
+"""A leader whose disk hangs steps down only after this many of the longest election timeouts: 12 s by default. Its successor must have
+been connected for as long."""
 
-PREFERENCE_LAG_MAX: Final = 64
+SUCCESSOR_LAG_MAX: Final = 64
 """Entries. Nothing is proposed during a transfer, so the new leader must catch up quickly."""
 
 DOUBLINGS_MAX: Final = 8
@@ -113,31 +113,25 @@ class LeaderTransfer(LeaderTransferFields):
     def leadership_ended(self) -> None:
         self._end(DONE)
 
-    def prefer_heavier(self, now: float) -> None:
-        """Now and then, transfer leadership to a heavier member, or to any member if this node's disk hangs.
+    def leave_if_disk_hangs(self, now: float) -> None:
+        """Transfer leadership to another member if this node's disk hangs.
 
         A failed attempt costs the rest of the term its reads from memory, so each attempt comes after twice the time of the one before.
         """
         config, journal = self._runtime.config, self._runtime.journal
-        patience_s = PREFERENCE_ROUNDS * config.election_max_s
+        patience_s = PATIENCE_ROUNDS * config.election_max_s
         if now - self._leader.leading_since < patience_s * 2 ** min(self._attempts, DOUBLINGS_MAX):
             return
         last, behind = journal[-1][1], journal.unsettled_bytes
         # The others go on without this node's disk. What it does not take stays in memory, and no snapshot can shorten the log.
-        anybody = behind > config.compact_bytes
+        if behind <= config.compact_bytes:
+            return
         able = [
             peer
             for peer in self._members.voters
-            if peer.voter and peer.connected and now - peer.connected_at >= patience_s
-            and last - peer.match <= PREFERENCE_LAG_MAX and (anybody or peer.weight > config.weight)
-        ]  # fmt: skip
-        if not able:
-            return
-        if anybody:
+            if peer.voter and peer.connected and now - peer.connected_at >= patience_s and last - peer.match <= SUCCESSOR_LAG_MAX
+        ]
+        if able:
             logger.error("raft.disk_behind node=%s bytes=%d hint=its disk hangs or is too slow", self._runtime.node_id, behind)
-        best = max(able, key=lambda peer: (peer.weight, peer.match, peer.id))
-        logger.info(
-            "raft.prefers node=%s to=%s weight=%d instead_of=%d", self._runtime.node_id, best.id, best.weight, config.weight
-        )
-        self._attempts += 1
-        self.start(best.id)
+            self._attempts += 1
+            self.start(max(able, key=lambda peer: (peer.match, peer.id)).id)

@@ -96,7 +96,6 @@ class Membership:
             "member_since": list(self._member_since()),
             "wall_ms": int(self._runtime.env.wall() * 1000),
             "silence_ms": int(config.election_min_s * 1000),
-            "weight": config.weight,
         }
 
     def _is_blank(self) -> bool:

@@ -309,7 +309,7 @@ class RaftNode:
         self._leader.beat(now)
         self._sender.release_unused()
         if not late and self._changes.current is None:
-            self._transfer.prefer_heavier(now)
+            self._transfer.leave_if_disk_hangs(now)
 
     # hazard: latetimers
     def _is_late(self, lateness_s: float) -> bool:
@@ -365,7 +365,6 @@ class RaftNode:
                 "lag": 0,
                 "connected": True,
                 "voter": counts,
-                "weight": config.weight,
             }
         ]
         for peer in members.followers:
@@ -378,7 +377,6 @@ class RaftNode:
                     "lag": max(0, last - peer.match) if leading else None,
                     "connected": peer.connected,
                     "voter": (peer.voter and why is None) if leading else None,
-                    "weight": peer.weight,
                 }
             )
         since = self._runtime.clock() - config.election_max_s

@@ -9,10 +9,7 @@ from math import inf
 
 from tenure.cluster._peer import PeerFields, SendingClockFields
 from tenure.cluster.platform.ports import Hello
-from tenure.cluster.protocol.limits import NODE_WEIGHT_MAX
 from tenure.cluster.raft.pysyncobj_engine import Member
-
-DEFAULT_WEIGHT = 1
 
 
 @dataclass(slots=True)
@@ -102,12 +99,6 @@ class Peer(PeerFields):
         if self.transfer is not None and self.transfer.snapshot.index <= index:
             self.transfer = None
             self.open = self.connected
-
-    @property
-    def weight(self) -> int:
-        """From its handshake; the default if it named none or an invalid one."""
-        weight = self.hello.info.get("weight") if self.hello is not None else None
-        return weight if type(weight) is int and 0 <= weight <= NODE_WEIGHT_MAX else DEFAULT_WEIGHT
 
 
 class SendingClock(SendingClockFields):

@@ -6,23 +6,16 @@ A failing run names the command that repeats it. ``safety_checker`` has the rule
 from __future__ import annotations
 
 import re
-import zlib
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from tenure.cluster.platform.ports import Env
-from tenure.cluster.raft import leader_transfer
-from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.follower import FollowerLog
 from tenure.cluster.raft.leader import Replication
-from tenure.cluster.raft.leader_transfer import LeaderTransfer
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import CALLED, PysyncobjEngine
-from tenure.cluster.raft.runtime import Runtime
 from tests.house import files, read
 from tests.raft.faults import INSIDE
 from tests.raft.parallel_runs import reports
@@ -64,38 +57,6 @@ def test_nothing_acknowledged_is_lost(profile: str) -> None:
 @pytest.mark.shows("I9")
 def test_nothing_acknowledged_is_lost_in_many_runs(profile: str) -> None:
     play(profile, range(1000, 1000 + LONG_SEEDS))
-
-
-class Preferring(LeaderTransfer):
-    """Counts how often leadership moves to a heavier member."""
-
-    moves = 0
-
-    def prefer_heavier(self, now: float) -> None:
-        before = self._attempts
-        super().prefer_heavier(now)
-        Preferring.moves += self._attempts > before
-
-
-class Weighed(Runtime):
-    """Members that differ in weight."""
-
-    def __init__(self, env: Env, config: RaftConfig, *more: Any) -> None:
-        super().__init__(env, replace(config, weight=zlib.crc32(config.node_id.encode()) % 7), *more)
-
-
-@pytest.mark.parametrize("profile", ["base", "storm", "wipe5", "members"])
-@pytest.mark.timeout(600)
-@pytest.mark.shows("I9")
-def test_weights_cost_nothing_that_was_acknowledged(profile: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_transfer, "PREFERENCE_ROUNDS", 2)
-    monkeypatch.setattr(Preferring, "moves", 0)
-    weighed = Variant("weighed", {LeaderTransfer: Preferring, Runtime: Weighed})
-    for seed in range(300, 300 + SEEDS_WITH_CHANGES):
-        checker = run_seed(seed, profile, weighed).checker
-        assert not checker.violations, f"{checker.violations[0]}; profile {profile}, seed {seed}"
-        assert checker.acked
-    assert Preferring.moves > 0, "no leader was too light: these runs show nothing"
 
 
 def test_a_seed_says_everything() -> None:
