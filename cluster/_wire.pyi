@@ -1,3 +1,4 @@
+from collections.abc import Callable
 from typing import Any, final
 
 from typing_extensions import disjoint_base
@@ -34,6 +35,7 @@ class Batch:
 
 @final
 class FrameReader:
+    owns: Callable[[int], bool | None] | None
     def __new__(cls, queue: RequestQueue, conn_id: int, frame_max: int) -> FrameReader: ...
     @property
     def held(self) -> int: ...

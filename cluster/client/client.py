@@ -67,7 +67,7 @@ class Client:
         self._id = env.entropy(16)
         self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         self.held = HeldLeases(self.dispatcher)
-        self.sessions = Sessions(self.dispatcher, self.held, self.node_id)
+        self.sessions = Sessions(self.dispatcher, self.held)
         self.registrations = Registrations(self.dispatcher)
         self.dispatcher.listeners = (self.sessions, self.held, self.registrations)
         self.witness = Witness(env, self.dispatcher)

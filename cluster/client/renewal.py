@@ -59,7 +59,7 @@ class OpenSessionRequest(Request):
         self._session = session
 
     def operation(self, now: float) -> Sequence[int | bytes]:
-        return (int(Op.SESSION_OPEN), self._session.lease_ms, self._session.node_id)
+        return (int(Op.SESSION_OPEN), self._session.lease_ms, b"")
 
     def on_reply(self, reply: Reply, base: float) -> None:
         if reply[0] == Status.OK:
@@ -114,7 +114,6 @@ class Session:
         self._sessions = sessions
         self._dispatcher = sessions.dispatcher
         self._held = sessions.held
-        self.node_id = sessions.node_id
         self.lease_ms = lease_ms
         self.id = 0
         self.deadline = 0.0
@@ -394,10 +393,9 @@ class Session:
 class Sessions(LinkListener):
     """The sessions of one client, by lease time."""
 
-    def __init__(self, dispatcher: Dispatcher, held: HeldLeases, node_id: bytes) -> None:
+    def __init__(self, dispatcher: Dispatcher, held: HeldLeases) -> None:
         self.dispatcher = dispatcher
         self.held = held
-        self.node_id = node_id
         self._by_lease_ms: dict[int, Session] = {}
 
     def join(self, acquisition: Joiner) -> None:

@@ -33,7 +33,7 @@ WALL_MAX_MS: Final = (1 << 32) * 1000 - 1
 # The first token of a group is the second in which it was formed, shifted by this.
 TOKENS_PER_SECOND_BITS: Final = 21
 
-# Of clients: the first bytes of all ids that a client makes are those of its own id.
+# Of clients: the first bytes of all ids that a client makes are those of its own id. No answer may show them to another client.
 CLIENT_KEY_BYTES: Final = 8
 # A part of the metadata.
 WORKER_VERSION_MAX_BYTES: Final = 64

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from types import MethodType
 from typing import Final
@@ -168,10 +169,12 @@ class ClientConnections:
         receive: takes the bytes of each client.
         on_frame: called with each frame that is not for the hot path.
         on_gone: called once for each connection that ends.
+        owns_session: see ``ServerContext``.
     """
 
     on_frame: Callable[[ClientConnection, bytes], None]
     on_gone: Callable[[ClientConnection], None]
+    owns_session: Callable[[bytes, int], bool | None]
 
     def __init__(self, env: Env, batcher: Batcher) -> None:
         self.batcher = batcher
@@ -189,6 +192,7 @@ class ClientConnections:
         client_id = connection.hello.incarnation
         self.drop_client(client_id, "replaced by a newer connection of the same client")
         client = ClientConnection(self, connection)
+        client.reader.owns = partial(self.owns_session, client_id)
         self._by_number[client.number] = client
         self._by_client[client_id] = client
         connection.on_closed = lambda reason: self._closed(client, reason)

@@ -50,6 +50,11 @@ class ServerContext(ABC):
     def status(self) -> dict[str, Any]:
         """The answer to STATUS."""
 
+    def owns_session(self, client_id: bytes, session: int) -> bool | None:
+        """Whether this client opened the session. None if the session is not live: then the table answers."""
+        owner = self.table.session_owner(session)
+        return None if owner is None else owner == client_id
+
     def not_leader(self) -> bytes:
         return replies.not_leader(self.log.leader, self.batcher.queue.epoch)
 

@@ -19,7 +19,7 @@ from tenure.cluster.protocol.limits import (
     WAITERS_LISTED_MAX,
     WAITERS_SHOWN_MAX,
 )
-from tenure.cluster.protocol.operations import arguments_of
+from tenure.cluster.protocol.operations import ARGUMENTS, arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.connections import ClientConnection
@@ -36,6 +36,14 @@ SORT_WAIT_S: Final = 0.05
 def _is_request(value: Any) -> bool:
     """``[number, epoch, operation]``, the number above 0."""
     return isinstance(value, list) and len(value) == 3 and is_uint(value[0]) and value[0] > 0 and is_uint(value[1])
+
+
+def _session_of(operation: list[Any]) -> int:
+    """The session that an operation would renew; 0: none."""
+    if operation[0] == Op.WAIT:
+        return _session_of(operation[2])
+    names = ARGUMENTS[operation[0]]
+    return int(operation[names.index("session") + 1]) if "session" in names else 0
 
 
 class RequestHandler(RequestHandlerFields):
@@ -96,6 +104,8 @@ class RequestHandler(RequestHandlerFields):
             return context.not_leader()
         if epoch != serving:
             return replies.encode(Status.STALE_EPOCH, serving)
+        if context.owns_session(client.connection.hello.incarnation, _session_of(operation)) is False:
+            return replies.bad_request("this session belongs to another client")
         if code == Op.MEMBERS:
             return replies.encode(Status.OK, context.status())
         if code == Op.STATE:
@@ -144,7 +154,7 @@ class RequestHandler(RequestHandlerFields):
         if not context.batcher.queue.takes(acquisition or code == Op.CANDIDATE_REGISTER or code == Op.SESSION_OPEN):
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if code == Op.SESSION_OPEN:
-            return self._open_session(client, rid, pack(operation))
+            return self._open_session(client, rid, pack([*operation[:-1], client.connection.hello.incarnation]))
         if code == Op.REVOKE:
             if client.connection.hello.role != "admin":
                 return replies.bad_request("revoking needs the admin role")

@@ -68,6 +68,7 @@ class Server(ServerFields, ServerContext):
         self.requests = RequestHandler(self, self.waits, self.watches, self.record_watches, self.backups)
         self.connections.on_frame = self.requests.on_frame
         self.connections.on_gone = self._connection_gone
+        self.connections.owns_session = self.owns_session
         if COMPILED.describes(self):
             ordinary = OrdinaryBatches(self, LEVEL, LONG_S, event_limits)
             self.connections.receive = ordinary.received

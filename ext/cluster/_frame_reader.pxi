@@ -10,6 +10,10 @@ cdef class FrameReader:
         conn_id: names the connection in ``Batch.route`` and ``RequestQueue.drop``; no two readers of an intake may share one.
         frame_max: longest frame accepted, in bytes after the length; 1 to 2**31 - 1.
 
+    Attributes:
+        owns: tells whether a session belongs to this connection's client; None if the session is unknown. Operations with the session
+            of another client are diverted. Without it, none is.
+
     Memory: at most twice the bytes of the unfinished frame that have arrived.
     """
 
@@ -23,6 +27,8 @@ cdef class FrameReader:
     cdef int64_t _last           # sequence number of this connection's last queued operation; -1 for none
     cdef uint64_t _listed        # the intake's generation in which this reader is in its _readers
     cdef bint _broken
+    cdef uint64_t _own_session   # the last one that ``owns`` has confirmed
+    cdef public object owns
 
     def __cinit__(self, RequestQueue queue not None, int64_t conn_id, Py_ssize_t frame_max):
         if not 1 <= frame_max <= 0x7fffffff:
@@ -120,6 +126,14 @@ cdef class FrameReader:
         self._part_size += size
         return 0
 
+    cdef inline bint _may_use_session(self, const Operation *o) except -1:
+        if (o.code != ACQUIRE and o.code != SESSION_RENEW) or o.session == 0 or o.session == self._own_session or self.owns is None:
+            return True
+        owned = self.owns(o.session)
+        if owned:
+            self._own_session = o.session
+        return owned is not False
+
     cdef int _payload(self, const uint8_t *at, Py_ssize_t size, list diverted) except -1:
         """Queue the request in one payload, or divert the payload."""
         cdef Cursor c
@@ -136,7 +150,7 @@ cdef class FrameReader:
                 and read_uint(&c, &epoch) and epoch and epoch == queue._epoch):
             start = c.at
             kind = _classify(&c, &operation)
-            if kind != OTHER and queue._takes(kind, &operation.name):
+            if kind != OTHER and queue._takes(kind, &operation.name) and self._may_use_session(&operation):
                 queue._append(self._conn, rid, self._last, HOT, start, c.end - start)
                 self._last = queue._base + queue._tail - 1
                 if self._listed != queue._generation:

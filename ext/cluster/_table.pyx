@@ -262,6 +262,14 @@ cdef class LeaseTable:
         """Those of these sessions that are live."""
         return [session for session in sessions if find_session(&self.table, session)]
 
+    def session_owner(self, uint64_t session):
+        """The id of the client that opened this session. None if it is not live."""
+        cdef uint32_t ref = find_session(&self.table, session)
+        if ref == 0:
+            return None
+        cdef const Session *s = session_at(&self.table.arena, ref)
+        return PyBytes_FromStringAndSize(<const char *>session_text(s), s.owner_size)
+
     def next_free(self, bytes name not None, int64_t max_leaders, int64_t now_ms):
         """When a name may be granted.
 

@@ -53,6 +53,9 @@ class ModelTable(Model):
     def live_sessions(self, sessions: list[int]) -> list[int]:
         return [session for session in sessions if session in self.sessions]
 
+    def session_owner(self, session: int) -> bytes | None:
+        return self.sessions[session].node_id if session in self.sessions else None
+
     def next_free(self, name: bytes, max_leaders: int, now_ms: int) -> int:
         return model_views.next_free(self, name, max_leaders, now_ms)
 

@@ -20,6 +20,7 @@ from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.lease import AsyncLease, Lease
 from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.operations import ID_BYTES
 
 TTL_S: Final = 30.0
 CLAIM_TIMEOUT_S: Final = 1.0
@@ -59,7 +60,8 @@ class CandidateVerbs(Verbs):
             Unavailable: the candidate was not registered, or a limit is reached.
             Indeterminate: no answer in time; the candidate may have been registered.
         """
-        unique = (self._client.dispatcher.new_id(),) if arguments.flag(only_if_absent, "only_if_absent") else ()
+        # Not ``new_id``: all clients can read this.
+        unique = (self._client.dispatcher.entropy(ID_BYTES),) if arguments.flag(only_if_absent, "only_if_absent") else ()
         candidate = (arguments.name(name), checked(info, *unique), arguments.lease_ms(ttl, "ttl"))
         return self._ask(register(*candidate, only_if_absent=only_if_absent), timeout)
 

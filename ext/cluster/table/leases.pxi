@@ -41,8 +41,8 @@ cdef struct Session:
     uint32_t first
     uint32_t last
     uint32_t position   # in the heap of sessions; if ended: of deadlines
-    uint8_t node_size
-    uint8_t text[1]     # the node id
+    uint8_t owner_size
+    uint8_t text[1]     # the id of the client that opened it
 
 
 cdef inline Lease *lease_at(const Arena *a, uint32_t ref) noexcept nogil:
@@ -79,9 +79,9 @@ cdef inline uint8_t *session_text(const Session *s) noexcept nogil:
     return <uint8_t *>s + (<uint8_t *>s.text - <uint8_t *>s)
 
 
-cdef inline size_t session_bytes(uint32_t node_size) noexcept nogil:
+cdef inline size_t session_bytes(uint32_t owner_size) noexcept nogil:
     cdef Session shape
-    return <size_t>(<uint8_t *>shape.text - <uint8_t *>&shape) + node_size
+    return <size_t>(<uint8_t *>shape.text - <uint8_t *>&shape) + owner_size
 
 
 cdef inline Text name_of(const Lease *l) noexcept nogil:
@@ -257,7 +257,7 @@ cdef inline void expire(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef inline void free_session(Table *t, uint32_t ref) noexcept nogil:
-    give_block(&t.arena, ref, session_bytes(session_at(&t.arena, ref).node_size))
+    give_block(&t.arena, ref, session_bytes(session_at(&t.arena, ref).owner_size))
     t.session_records -= 1
 
 

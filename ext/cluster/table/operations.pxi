@@ -161,13 +161,13 @@ cdef void session_renew(Table *t, const Operation *o) noexcept nogil:
     answer_numbers(t, OK, <uint64_t>(s.deadline - t.time_ms), s.revoked)
 
 
-cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t lease_ms, const Text *node_id) noexcept nogil:
+cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t lease_ms, const Text *owner) noexcept nogil:
     """A new live session; 0: no memory, nothing changed."""
     cdef uint32_t ref
     cdef Session *s
     if not index_reserve(&t.sessions) or not reserve_places(t, 1) or not heap_reserve(&t.session_ends, t.session_ends.size + 1):
         return 0
-    ref = take_block(&t.arena, session_bytes(node_id.size))
+    ref = take_block(&t.arena, session_bytes(owner.size))
     if ref == 0:
         return 0
     s = session_at(&t.arena, ref)
@@ -178,8 +178,8 @@ cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t leas
     s.lease_ms = <uint32_t>lease_ms
     s.first = 0
     s.last = 0
-    s.node_size = <uint8_t>node_id.size
-    copy_short(session_text(s), node_id.at, node_id.size)
+    s.owner_size = <uint8_t>owner.size
+    copy_short(session_text(s), owner.at, owner.size)
     index_put(&t.sessions, hash_session(t, id), ref)
     heap_push(&t.session_ends, &t.arena, deadline, ref | SESSION_BIT)
     t.session_count += 1
@@ -194,7 +194,7 @@ cdef void session_open(Table *t, const Operation *o) noexcept nogil:
     if t.next_token > TOKEN_MAX:
         answer_number(t, LIMIT, LIMIT_TOKEN_MAX)
         return
-    if add_session(t, t.next_token, t.time_ms + <int64_t>o.lease_ms, o.lease_ms, &o.node_id) == 0:
+    if add_session(t, t.next_token, t.time_ms + <int64_t>o.lease_ms, o.lease_ms, &o.owner) == 0:
         t.no_memory = True
         return
     note_lease_time(t, o.lease_ms)

@@ -3,7 +3,7 @@
 # A snapshot is one msgpack array, with every value in its shortest form:
 #
 #     [b"tenure table", level, epoch, time_ms, next_token, cluster_id, grants_from, longest_ms,
-#      [[session, deadline, lease_ms, revoked_count, node_id], …] by id,
+#      [[session, deadline, lease_ms, revoked_count, owner], …] by id,
 #      [[acq_id, name, slot, token, granted, deadline, lease_ms, min_ms, max_leaders, session, flags, node_id, metadata], …] by token,
 #      forgotten,
 #      [[key, name, version, token, value], …] by version,
@@ -127,7 +127,7 @@ cdef void write_session(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
     put_uint(b, <uint64_t>s.deadline)
     put_uint(b, s.lease_ms)
     put_uint(b, s.revoked)
-    put_text(b, session_text(s), s.node_size)
+    put_text(b, session_text(s), s.owner_size)
 
 
 cdef inline uint64_t session_id_of(const Table *t, const Lease *l, int64_t now) noexcept nogil:
