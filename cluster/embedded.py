@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
 from tenure.cluster.client.arguments import Seconds, flag, limit_s
-from tenure.cluster.client.connect import watched
+from tenure.cluster.client.client import Client
+from tenure.cluster.client.connect import open_client
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.results import report_blocked_loop
 from tenure.cluster.client.witness import Witness
@@ -44,13 +46,13 @@ class NodeConnector:
     def __init__(self, node: Node, config: NodeConfig) -> None:
         self._node = node
         addresses = [node.address, *(peer for peer in config.peers if peer != node.address)]
-        self._sockets = TcpConnector(addresses, config.secrets, tls=node.tls)
-        self.endpoints = self._sockets.endpoints
+        self.sockets = TcpConnector(addresses, config.secrets, tls=node.tls)
+        self.endpoints = self.sockets.endpoints
 
     async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
         if address == self._node.address:
             return await self._node.open_client(hello)
-        return await self._sockets.open(env, address, hello)
+        return await self.sockets.open(env, address, hello)
 
 
 def election(name: str) -> tuple[float, float, float]:
@@ -143,7 +145,7 @@ def join(
             other members do not run yet. Until they do, verbs raise ``Unavailable``, and latches and schedules wait.
 
     Returns:
-        A coordinator. Closing it stops the node, too.
+        A coordinator. Closing it stops the node, too. In a forked child it is a client of this node and its peers.
 
     Raises:
         UsageError: a bad argument, or an address or directory that cannot be used. Nothing was started.
@@ -168,8 +170,10 @@ def join(
         node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _end).begin())
         if patience_s:
             io.run(node.ready(patience_s))
-        coordinator = Coordinator(NodeConnector(node, config), node_id=node_id, io=io, at_close=node.leave)
-        return watched(coordinator, node.server.table.cluster_id, node.net.boot_key)
+        connector = NodeConnector(node, config)
+        client = Client(connector, node_id=node_id, io=io, at_close=node.leave)
+        client.let_others_watch(node.server.table.cluster_id, node.net.boot_key)
+        return Coordinator(client, functools.partial(open_client, connector.sockets, node_id=node_id), node_id)
     except BaseException:
         io.stop()
         raise
@@ -312,9 +316,9 @@ def local(*, node_id: str | None = None) -> Coordinator:
     io = IoThread("tenure-local")
     try:
         node = io.run(_start_local(io.env))
-        coordinator = Coordinator(LocalConnector(node), node_id=node_id, io=io, at_close=node.close)
-        coordinator._client.end_when_forgotten()
-        return coordinator
+        client = Client(LocalConnector(node), node_id=node_id, io=io, at_close=node.close)
+        client.end_when_forgotten()
+        return Coordinator(client)
     except BaseException:
         io.stop()
         raise

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 from collections.abc import Iterable
 from typing import Final
 
 from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
 from tenure.cluster.client.arguments import Seconds, limit_s
-from tenure.cluster.client.client import TIMEOUT_S
-from tenure.cluster.client.connect import watched
+from tenure.cluster.client.client import TIMEOUT_S, Client
 from tenure.cluster.client.results import report_blocked_loop
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
@@ -235,9 +235,9 @@ def join_or_connect(
 ) -> Coordinator:
     """Run one node of a raft group for all processes of this machine, such as the workers of a prefork server.
 
-    Call this in each process, after the fork, with the same arguments. One process runs the node, and the others connect to it over a Unix
-    socket. When that process ends, another one starts the node again with the same data directory, within about a second. Coordinators,
-    leases and sessions of the other processes go on.
+    Call this in each process with the same arguments. A forked child takes part by itself, on first use. One process runs the node, and
+    the others connect to it over a Unix socket. When that process ends, another one starts the node again with the same data directory,
+    within about a second. Coordinators, leases and sessions of the other processes go on.
 
     Args:
         socket_path: absolute path of the Unix socket, as text or ``pathlib.Path``. Its directory must exist. A lock file beside the socket
@@ -263,6 +263,11 @@ def join_or_connect(
     socket = _socket_address(socket_path)
     patience_s = limit_s(ready_timeout, "ready_timeout")
     report_blocked_loop()
+    take_part = functools.partial(_take_part, config, socket, timeout, node_id)
+    return Coordinator(take_part(patience_s), functools.partial(take_part, 0.0), node_id)
+
+
+def _take_part(config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float) -> Client:
     io = IoThread("tenure-node")
 
     async def take() -> SharedNode:
@@ -271,14 +276,15 @@ def join_or_connect(
     try:
         seat = io.run(IoService(io, take, _end).begin())
         io.run(seat.settle())
-        coordinator = watched(Coordinator(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close))
-        io.env.call_from_thread(seat.register_with, coordinator._client.witness)
+        client = Client(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close)
+        client.let_others_watch()
+        io.env.call_from_thread(seat.register_with, client.witness)
         with contextlib.ExitStack() as undo:
-            undo.callback(coordinator.close, limit=0)
+            undo.callback(client.close, 0.0)
             if patience_s:
-                io.run(seat.ready(coordinator, patience_s))
+                io.run(seat.ready(Coordinator(client), patience_s))
             undo.pop_all()
-        return coordinator
+        return client
     except BaseException:
         io.stop()
         raise

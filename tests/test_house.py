@@ -61,7 +61,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "shutil": ("cluster/cli/",),
     "tempfile": ("cluster/cli/",),
     "subprocess": ("cluster/cli/", TESTING),
-    "signal": ("cluster/__main__.py", "cluster/platform/termination.py", "cluster/cli/", TESTING),
+    "signal": ("cluster/__main__.py", "src/tenure/serving.py", "cluster/cli/", TESTING),
     "multiprocessing": (),
     "datetime": ("src/tenure/", "cluster/client/"),
     "os": ("cluster/__main__.py", "cluster/platform/", "cluster/cli/", TESTING, "src/tenure/integrations/"),

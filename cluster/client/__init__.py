@@ -10,7 +10,6 @@ from tenure.cluster.client.connector import TcpConnector as TcpConnector
 from tenure.cluster.client.coordinator import AsyncCoordinator as AsyncCoordinator
 from tenure.cluster.client.coordinator import Coordinator as Coordinator
 from tenure.cluster.client.coordinator import clock_of as clock_of
-from tenure.cluster.client.coordinator import would_deadlock as would_deadlock
 from tenure.cluster.client.election.candidacy import Candidacy as Candidacy
 from tenure.cluster.client.election.candidates import CandidateInfo as CandidateInfo
 from tenure.cluster.client.election.candidates import Candidates as Candidates

@@ -198,6 +198,8 @@ def metadata(value: object) -> bytes:
         text = json.dumps(dict(value), ensure_ascii=False, separators=(",", ":"), allow_nan=False)
         data = text.encode("utf-8")
     except (TypeError, ValueError, RecursionError) as error:
+        if type(error).__module__ != "builtins":
+            raise  # Not from ``json``: a signal handler may have raised it.
         raise UsageError(f"metadata cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings") from None
     if len(data) > METADATA_MAX_BYTES:
         raise UsageError(f"metadata has {len(data)} bytes as JSON", f"keep it within {METADATA_MAX_BYTES} bytes")
@@ -227,11 +229,8 @@ def acquire_spec(
     default_node: bytes,
 ) -> AcquireSpec:
     """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
-    try:
-        numbers = _checked_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
-    except TypeError:
-        # Something unhashable, which is refused there.
-        numbers = grant_numbers(lease_time, wait_time, leaders, min_lease_time, auto_extend)
+    given = (lease_time, wait_time, leaders, min_lease_time, auto_extend)
+    numbers = (_checked_numbers if _HASHABLE.issuperset(map(type, given)) else grant_numbers)(*given)
     return AcquireSpec(names, *numbers, metadata(meta), default_node if node is None else node_id(node))
 
 
@@ -248,6 +247,7 @@ def grant_numbers(
     return lease, duration_ms(wait_time, "wait_time", 0, WAIT_MAX_MS), max_leaders(leaders), minimum, flag(auto_extend, "auto_extend")
 
 
+_HASHABLE: Final = frozenset((int, float, bool, timedelta))
 # A program acquires with few different numbers, again and again. ``typed``: True is not 1.
 _checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
 

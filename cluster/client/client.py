@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
@@ -14,7 +13,7 @@ from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.dispatcher import Call, Dispatcher
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.io_thread import IoThread, on_io_thread
+from tenure.cluster.client.io_thread import IoThread
 from tenure.cluster.client.lease_requests import ReleaseRequest
 from tenure.cluster.client.lease_state import LeaseState
 from tenure.cluster.client.operations import Operation
@@ -23,7 +22,8 @@ from tenure.cluster.client.results import TaskWaiter, ThreadWaiter, Waiter
 from tenure.cluster.client.shutdown import FLUSH_S, Shutdown
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.errors import LossReason, UsageError
-from tenure.cluster.platform.env import default_node_id, process_id
+from tenure.cluster.platform.env import boot_clock, default_node_id, process_id
+from tenure.cluster.platform.forks import PerProcess
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Outcome
@@ -40,7 +40,19 @@ T = TypeVar("T")
 
 
 class Client:
-    """The parts of one client, and how callers reach them.
+    """The parts of one client, and how callers reach them. It belongs to the process that made it.
+
+    Args:
+        connector: the way to the nodes.
+        timeout: seconds, 0.001 to 1 day: how long a verb may take to find out what happened, if the call gives no timeout.
+        node_id: the name that people see for the holder. None: ``hostname:pid``.
+        io: the thread that this client runs on and that ends with it. None: a new one.
+        env: instead of ``io``, the env of a loop that runs elsewhere and outlives this client.
+        at_close: called on the loop when nothing is sent any more.
+        role: ``"client"``, or ``"admin"`` for operators' verbs.
+
+    Raises:
+        UsageError: a bad ``timeout`` or ``node_id``.
 
     Attributes:
         timeout_s: how long finding out what happened may take, where a verb has no timeout of its own.
@@ -50,16 +62,22 @@ class Client:
 
     def __init__(
         self,
-        env: Env,
         connector: Connector,
         *,
-        timeout_s: float,
-        node_id: str | None,
-        role: str,
-        io: IoThread | None,
-        at_close: Callable[[], object] | None,
-        shutdown: type[Shutdown],
+        timeout: arguments.Seconds = TIMEOUT_S,
+        node_id: str | None = None,
+        io: IoThread | None = None,
+        env: Env | None = None,
+        at_close: Callable[[], object] | None = None,
+        role: str = "client",
+        shutdown: type[Shutdown] = Shutdown,
     ) -> None:
+        timeout_s = arguments.timeout_s(timeout)
+        if node_id is not None:
+            arguments.node_id(node_id)
+        if env is None:
+            io = io if io is not None else IoThread()
+            env = io.env
         shown = node_id if node_id is not None else default_node_id()
         self._process = process_id()
         self.timeout_s = timeout_s
@@ -74,8 +92,13 @@ class Client:
         self.shutdown = shutdown(self.sessions, self.registrations, io, at_close)
         self.alive = self.shutdown.alive
 
-    def let_others_watch(self, cluster_id: bytes) -> None:
-        """See ``connect.watched``."""
+    def let_others_watch(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
+        """Let the processes of this machine notice at once when this one dies. Call this before the first request.
+
+        ``cluster_id``: if it is known already. Otherwise this begins with the first connection. ``boot_key``: of a node in this process.
+        """
+        if boot_key:
+            self.witness.register(boot_key)
         if can_meet():
             # Also if nobody else is there yet: what this process starts before others come must carry the mark.
             own_mark()
@@ -94,30 +117,21 @@ class Client:
         """Raises UsageError in a forked child."""
         if self.dispatcher.forked:
             raise UsageError(
-                f"this coordinator belongs to process {self._process}, and was carried into another by fork",
-                "let each process open its own, after the fork",
+                f"this lease or watch belongs to process {self._process}, and this is a forked child",
+                "get one of its own from the coordinator, after the fork",
             )
 
     def check_open(self, about: str) -> None:
         """Raises UsageError in a forked child, or if the client accepts no new calls."""
         self.check_process()
         if self.dispatcher.closing:
-            raise UsageError(f"{about}: this coordinator is closed", "open another one")
+            raise _closed(about)
 
     def check_blocking(self) -> None:
         """Raises UsageError in a forked child, or where blocking would never end."""
         self.check_process()
-        if self._blocks_itself():
+        if self.dispatcher.on_thread:
             raise UsageError("a blocking call on the coordinator's own I/O thread would never end", "use coordinator.aio there")
-
-    def would_deadlock(self) -> bool:
-        """True if blocking here could deadlock: this is an I/O thread, or a signal handler or the garbage collector interrupted a thread
-        that the I/O thread waits for."""
-        return on_io_thread() or self._blocks_itself()
-
-    def _blocks_itself(self) -> bool:
-        # The lock is asked in the same way as ``threading.Condition`` asks it.
-        return threading.get_ident() == self.dispatcher.thread or bool(self.held.guard._is_owned())  # type: ignore[attr-defined]
 
     # Calls.
 
@@ -227,22 +241,89 @@ class Client:
         self.shutdown.end()
 
 
-class Verbs:
+def _closed(about: str) -> UsageError:
+    return UsageError(f"{about}: this coordinator is closed", "open another one")
+
+
+class Clients:
+    """The clients behind one coordinator: each process that uses it has its own.
+
+    Args:
+        first: the client of this process. None: it opens one on first use, so that a server can fork before any thread runs.
+        open_client: opens one for a process that has none. None: only this process can use the coordinator.
+        node_id: what ``open_client`` gives its clients.
+    """
+
+    def __init__(self, first: Client | None, open_client: Callable[[], Client] | None, node_id: str | None) -> None:
+        self._open_client = open_client
+        self._node_id = node_id
+        self._closed = False
+        self.clock = boot_clock if first is None else first.dispatcher.clock
+        # No bound method: a cycle would keep a forgotten coordinator open until the garbage collector runs.
+        self._each = PerProcess(functools.partial(Clients._open, weakref.proxy(self)))
+        if first is not None:
+            self._each.set(first)
+        self.get = self._each.get
+
+    def _open(self) -> Client:
+        self.check_open("the call")
+        assert self._open_client is not None
+        return self._open_client()
+
+    @property
+    def node_id(self) -> str:
+        client = self._each.peek()
+        return (self._node_id or default_node_id()) if client is None else client.node_id.decode("utf-8", "replace")
+
+    @property
+    def closed(self) -> bool:
+        client = self._each.peek()
+        return self._closed if client is None else client.dispatcher.closing
+
+    def check_open(self, about: str) -> None:
+        """Raises UsageError if the coordinator is closed, or cannot work in this process."""
+        if self.closed:
+            raise _closed(about)
+        if self._open_client is None and self._each.peek() is None:
+            raise UsageError(
+                f"{about}: this coordinator keeps its leases in the memory of one process, and this is a forked child",
+                "to share leases between processes, use tenure.connect or tenure.join_or_connect",
+            )
+
+    def close(self) -> Client | None:
+        """Open no client any more. Returns the one of this process, which the caller must close."""
+        with self._each.lock:
+            self._closed = True
+            return self._each.peek()
+
+
+class _Verbs:
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+
+    @property
+    def _client(self) -> Client:
+        return self._clients.get()
+
+
+class Verbs(_Verbs):
     """The base of what threads use. A verb of one request ends with ``return self._ask(…)``, which blocks."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._ask = client.ask
-        self._run = client.run
+    def _ask(self, operation: Operation[T], timeout: object = None) -> T:
+        return self._client.ask(operation, timeout)
+
+    def _run(self, call: Call) -> Any:
+        return self._client.run(call)
 
 
-class AsyncVerbs:
+class AsyncVerbs(_Verbs):
     """The base of what tasks use. Its verbs of one request are those of a ``Verbs``, ``awaited``."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._ask = client.ask_async
-        self._run = client.run_async
+    def _ask(self, operation: Operation[T], timeout: object = None) -> Coroutine[Any, Any, T]:
+        return self._client.ask_async(operation, timeout)
+
+    def _run(self, call: Call) -> Any:
+        return self._client.run_async(call)
 
 
 def awaited(verb: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:

@@ -8,10 +8,10 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Final, ParamSpec
+from typing import Any, Final, ParamSpec
 
 from tenure.cluster.client import arguments, replies
-from tenure.cluster.client.client import TIMEOUT_S
+from tenure.cluster.client.client import TIMEOUT_S, Client
 from tenure.cluster.client.connector import TcpConnector, parse_endpoints
 from tenure.cluster.client.coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.dispatcher import Dispatcher
@@ -20,7 +20,9 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
-from tenure.cluster.platform.termination import end_cleanly_on_term
+from tenure.cluster.platform import logs
+from tenure.cluster.platform.env import check_threads
+from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op
 
 P = ParamSpec("P")
@@ -54,15 +56,21 @@ class ContactRequest(VerbRequest):
             self._dispatcher.withdraw(self)
 
 
-def watched(coordinator: Coordinator, cluster_id: bytes = b"", boot_key: bytes = b"") -> Coordinator:
-    """Let the processes of this machine notice at once when one of them dies. Call this before the first request.
+def open_client(connector: TcpConnector, **options: Any) -> Client:
+    """Open a client of nodes in other processes. ``options`` are those of ``Client``."""
+    client = Client(connector, **options)
+    client.let_others_watch()
+    client.end_when_forgotten()
+    return client
 
-    ``cluster_id``: if it is known already. Otherwise this begins with the first connection. ``boot_key``: of a node in this process.
-    """
-    if boot_key:
-        coordinator._client.witness.register(boot_key)
-    coordinator._client.let_others_watch(cluster_id)
-    return coordinator
+
+def _contact(client: Client, addresses: list[str]) -> None:
+    """Check that a node answers, then close the client. No thread is left, so the program may fork next."""
+    try:
+        client.run(ContactRequest(client.dispatcher, addresses, client.timeout_s))
+    finally:
+        client.close(0.0)
+        logs.flush()
 
 
 def connect(
@@ -75,6 +83,8 @@ def connect(
     wait: bool = True,
 ) -> Coordinator:
     """Become a client of nodes that run elsewhere.
+
+    You may call this at import, before a server forks its workers. Each process starts its own thread and connection on first use.
 
     Args:
         endpoints: ``"host:port,host:port"``, ``"unix:/path"``, or a sequence of such. Name all nodes. One is enough to connect, but if
@@ -103,16 +113,13 @@ def connect(
     secrets.of_role(role)
     timeout_s = arguments.timeout_s(timeout)
     connector = TcpConnector(addresses, secrets, timeout_s, None if tls is None else Credentials(tls))
-    coordinator = watched(Coordinator(connector, timeout=timeout_s, role=role))
-    client = coordinator._client
-    client.end_when_forgotten()
+    check_threads()
     if wait:
-        try:
-            client.run(ContactRequest(client.dispatcher, addresses, timeout_s))
-        except BaseException:
-            coordinator.close(limit=0)
-            raise
-    return coordinator
+        _contact(Client(connector, timeout=timeout_s, role=role), addresses)
+    if can_meet():
+        # What this process starts before its first call must carry the mark, too.
+        own_mark()
+    return Coordinator(None, functools.partial(open_client, connector, timeout=timeout_s, role=role))
 
 
 def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:
@@ -123,8 +130,6 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
 
     @functools.wraps(start)
     async def started(*args: P.args, **kwargs: P.kwargs) -> AsyncCoordinator:
-        # Only the main thread can arrange this.
-        end_cleanly_on_term()
         making: concurrent.futures.Future[Coordinator] = concurrent.futures.Future()
 
         def run() -> None:
@@ -144,7 +149,7 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
             return (await asyncio.wrap_future(making)).aio
         except (asyncio.CancelledError, GeneratorExit):
             if not making.cancel() and making.exception() is None:
-                making.result()._client.shutdown.begin_and_end(0.0)
+                making.result()._close_soon(0.0)
             raise
 
     started.__doc__ = (

@@ -11,7 +11,9 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
+from tenure.cluster.client.replies import MalformedReplyError
 from tenure.cluster.client.request import Request
+from tenure.cluster.platform.env import is_closed_loop
 from tenure.cluster.platform.ports import Connection, Env, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -33,9 +35,9 @@ _asked_numbers: Final = itertools.count(ASKED_FROM)
 
 
 def checked_reply(reply: Any) -> list[Any]:
-    """Raises ValueError unless this is a list that begins with a status."""
+    """Raises MalformedReplyError unless this is a list that begins with a status."""
     if type(reply) is not list or not reply or type(reply[0]) is not int:
-        raise ValueError("not an answer")
+        raise MalformedReplyError("not an answer")
     return reply
 
 
@@ -135,7 +137,9 @@ class NodeConnection:
         if self._woken_after != flushes:
             try:
                 self._env.call_from_thread(self._flush_for_callers)
-            except RuntimeError:
+            except RuntimeError as error:
+                if not is_closed_loop(error):
+                    raise
                 return  # That thread has ended, which the caller finds out by itself.
             self._woken_after = flushes
 

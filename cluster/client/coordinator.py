@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, TypeVar
+from typing import Any, TypeVar
 
 from tenure.cluster.client import arguments, operations
 from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.client import CLOSE_LIMIT_S, TIMEOUT_S, Client, awaited
-from tenure.cluster.client.connector import Connector
+from tenure.cluster.client.client import CLOSE_LIMIT_S, Client, Clients, awaited
 from tenure.cluster.client.election.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
 from tenure.cluster.client.handover import ExportedLease, ResumeRequest
-from tenure.cluster.client.io_thread import IoThread
 from tenure.cluster.client.lease import AsyncLease, Lease
 from tenure.cluster.client.lease_history import HistoryListing, LeasePeriod
 from tenure.cluster.client.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.cluster.client.members import AsyncMembers, Members
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.schedules import AsyncSchedules, Schedules
-from tenure.cluster.client.shutdown import Shutdown
 from tenure.cluster.client.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo
 from tenure.cluster.client.watch import AsyncWatch, Watch
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.ports import Env
-from tenure.cluster.platform.termination import end_cleanly_on_term
 
 Self = TypeVar("Self", bound="Coordinator")
 
@@ -31,46 +26,20 @@ Self = TypeVar("Self", bound="Coordinator")
 class Coordinator(CandidateVerbs):
     """Acquires leases and shows who holds them. Share one per process: it is safe between threads, event loops and tasks.
 
-    ``connect``, ``join`` and ``local`` make one. Use it in a ``with`` block, or call ``close``. A child process must open its own. If
-    your program forgets to close a coordinator of ``connect`` or ``local``, it ends by itself once it holds nothing. A coordinator of
-    ``join`` does not: it is a node.
+    ``connect``, ``join`` and ``local`` make one. Use it in a ``with`` block, or call ``close``. If your program forgets to close a
+    coordinator of ``connect`` or ``local``, it ends by itself once it holds nothing. A coordinator of ``join`` does not: it is a node.
 
-    Args:
-        connector: the way to the nodes.
-        timeout: seconds, 0.001 to 1 day: how long a verb may take to find out what happened, if the call gives no timeout.
-        node_id: the name that people see for the holder. None: ``hostname:pid``.
-        io: the thread that this coordinator runs on and that ends with it. None: a new one.
-        env: instead of ``io``, the env of a loop that runs elsewhere and outlives this coordinator.
-        at_close: called on the loop when nothing is sent any more.
-        role: ``"client"``, or ``"admin"`` for operators' verbs.
-
-    Raises:
-        UsageError: a bad ``timeout`` or ``node_id``.
+    In a forked child it becomes a client of its own, with a new connection and none of the parent's leases. A coordinator of ``local``
+    raises ``UsageError`` there.
     """
 
-    _shutdown_type: ClassVar[type[Shutdown]] = Shutdown
+    def __init__(self, client: Client | None, open_client: Callable[[], Client] | None = None, node_id: str | None = None) -> None:
+        super().__init__(Clients(client, open_client, node_id))
 
-    def __init__(
-        self,
-        connector: Connector,
-        *,
-        timeout: arguments.Seconds = TIMEOUT_S,
-        node_id: str | None = None,
-        io: IoThread | None = None,
-        env: Env | None = None,
-        at_close: Callable[[], object] | None = None,
-        role: str = "client",
-    ) -> None:
-        timeout_s = arguments.timeout_s(timeout)
-        if node_id is not None:
-            arguments.node_id(node_id)
-        if env is None:
-            end_cleanly_on_term()
-            io = io if io is not None else IoThread()
-            env = io.env
-        shutdown = self._shutdown_type
-        client = Client(env, connector, timeout_s=timeout_s, node_id=node_id, role=role, io=io, at_close=at_close, shutdown=shutdown)
-        super().__init__(client)
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` has begun. A closed coordinator accepts no new calls."""
+        return self._clients.closed
 
     @property
     def aio(self) -> AsyncCoordinator:
@@ -85,12 +54,12 @@ class Coordinator(CandidateVerbs):
     @property
     def records(self) -> Records:
         """Small replicated values that check who writes them."""
-        return Records(self._client)
+        return Records(self._clients)
 
     @property
     def schedules(self) -> Schedules:
         """The schedules of all processes: pause, resume, run one now, see what ran when."""
-        return Schedules(self._client)
+        return Schedules(self._clients)
 
     def acquire(
         self,
@@ -123,7 +92,7 @@ class Coordinator(CandidateVerbs):
             timeout: seconds to find out what happened, in addition to ``wait_time``. None: the coordinator's.
 
         Raises:
-            UsageError: a bad argument, a closed coordinator, or a forked child. Nothing was sent.
+            UsageError: a bad argument, or a closed coordinator. Nothing was sent.
             Unavailable: no answer in time. The lease was certainly not granted.
             Indeterminate: no answer in time. The lease may have been granted; the client undoes that in the background.
             ProtocolError: the other side does not speak this protocol.
@@ -154,7 +123,7 @@ class Coordinator(CandidateVerbs):
         Raises:
             LeaseLostError: the ``reason`` is ``LossReason.EXPORTED`` if another process has resumed the lease. Otherwise the lease is over,
                 and you can acquire the name again.
-            UsageError: the text cannot be read, a closed coordinator, or a forked child. Nothing was sent.
+            UsageError: the text cannot be read, or a closed coordinator. Nothing was sent.
             Unavailable: it did not happen, and the text still works.
             Indeterminate: no answer in time. If the lease was resumed, the client frees its name.
         """
@@ -293,7 +262,7 @@ class Coordinator(CandidateVerbs):
     @property
     def members(self) -> Members:
         """The members of the raft group: ``list``, ``add``, ``remove``."""
-        return Members(self._client)
+        return Members(self._clients)
 
     def transfer_leadership(self, to: str | None = None, *, timeout: arguments.Seconds | None = None) -> None:
         """Let another member lead the raft group. Needs the admin role. Leases are not affected.
@@ -318,26 +287,26 @@ class Coordinator(CandidateVerbs):
         cancelled, the coordinator closes without it.
 
         Raises:
-            UsageError: a bad ``limit``, or called on the coordinator's I/O thread or in a forked child.
+            UsageError: a bad ``limit``, or called on the coordinator's I/O thread.
         """
         limit_s = arguments.limit_s(limit, "limit")
-        self._client.check_blocking()
-        self._client.close(limit_s)
+        if client := self._clients.close():
+            client.check_blocking()
+            client.close(limit_s)
 
     def __enter__(self: Self) -> Self:
-        self._client.check_open("with")
+        self._clients.check_open("with")
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._client.would_deadlock():
-            # The garbage collector may end a generator, and the ``with`` block in it, on any thread.
-            self._client.shutdown.begin_and_end(CLOSE_LIMIT_S)
-        else:
-            self.close()
+        self.close()
+
+    def _close_soon(self, limit_s: float) -> None:
+        if client := self._clients.close():
+            client.shutdown.begin_and_end(limit_s)
 
     def __repr__(self) -> str:
-        state = "closed" if self._client.dispatcher.closing else "open"
-        return f"<Coordinator {self._client.node_id.decode('utf-8', 'replace')} {state}>"
+        return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
 
 
 class AsyncCoordinator(AsyncCandidateVerbs):
@@ -355,7 +324,7 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     """
 
     def __init__(self, blocking: Coordinator) -> None:
-        super().__init__(blocking._client)
+        super().__init__(blocking._clients)
         self._blocking = blocking
 
     @property
@@ -374,14 +343,19 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         return self._blocking.node_id
 
     @property
+    def closed(self) -> bool:
+        """See ``Coordinator.closed``."""
+        return self._blocking.closed
+
+    @property
     def records(self) -> AsyncRecords:
         """See ``Coordinator.records``."""
-        return AsyncRecords(self._client)
+        return AsyncRecords(self._clients)
 
     @property
     def schedules(self) -> AsyncSchedules:
         """See ``Coordinator.schedules``."""
-        return AsyncSchedules(self._client)
+        return AsyncSchedules(self._clients)
 
     async def acquire(
         self,
@@ -492,23 +466,22 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     @property
     def members(self) -> AsyncMembers:
         """See ``Coordinator.members``."""
-        return AsyncMembers(self._client)
+        return AsyncMembers(self._clients)
 
     async def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
         """See ``Coordinator.close``."""
         limit_s = arguments.limit_s(limit, "limit")
-        self._client.check_process()
-        await self._client.close_async(limit_s)
+        if client := self._clients.close():
+            await client.close_async(limit_s)
 
     async def __aenter__(self) -> AsyncCoordinator:
-        self._client.check_open("async with")
+        self._clients.check_open("async with")
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await.
-            self._client.check_process()
-            self._client.shutdown.begin_and_end(CLOSE_LIMIT_S)
+            self._blocking._close_soon(CLOSE_LIMIT_S)
         else:
             await self.close()
 
@@ -528,11 +501,6 @@ def _resumption(client: Client, text: object, timeout: object) -> ResumeRequest:
     return ResumeRequest(client.dispatcher, client.held, exported, client.timeout(timeout))
 
 
-def would_deadlock(coordinator: Coordinator) -> bool:
-    """See ``Client.would_deadlock``."""
-    return coordinator._client.would_deadlock()
-
-
 def clock_of(coordinator: Coordinator) -> Callable[[], float]:
     """The clock by which a coordinator counts its leases: seconds, from any thread, also after its end."""
-    return coordinator._client.dispatcher.clock
+    return coordinator._clients.clock

@@ -14,16 +14,17 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence, Sized
 from typing import Any, Final, Protocol
-from weakref import WeakSet
 
+from tenure.cluster._codec import decode
 from tenure.cluster.client.connection import NodeConnection, checked_reply
 from tenure.cluster.client.connector import Connector
 from tenure.cluster.client.deadlines import Deadlines
 from tenure.cluster.client.leader_link import LeaderLink, LinkOwner
-from tenure.cluster.client.replies import ASK_AGAIN, Reply, Trouble
+from tenure.cluster.client.replies import ASK_AGAIN, MalformedReplyError, Reply, Trouble
 from tenure.cluster.client.request import Request, RequestState
 from tenure.cluster.client.results import Waiter, look_for_closed_loops
-from tenure.cluster.platform.env import in_forked_children
+from tenure.cluster.platform.env import is_closed_loop
+from tenure.cluster.platform.forks import this_process
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
@@ -40,7 +41,6 @@ PAUSE_MAX_S: Final = 0.2
 EXPIRY_SLACK_S: Final = 5.0
 # A caller's own thread carries out no request with a shorter timeout, since nothing there watches the time.
 ASK_TIMEOUT_MIN_S: Final = 1.0
-IDS_AT_ONCE: Final = 64
 
 
 class LinkListener:
@@ -60,9 +60,6 @@ class LinkListener:
 
     def cluster_changed(self) -> None:
         """The nodes now serve another cluster. Nothing of the old one is left."""
-
-    def forked(self) -> None:
-        """This is a child of the process that made the client. What the parent holds is not this process's to use."""
 
     def stopped(self) -> None:
         """Nothing is sent any more."""
@@ -100,7 +97,6 @@ class Dispatcher(LinkOwner):
         on_dial_failed: called after each failed attempt to connect.
         closing: no new call is accepted.
         stopped: nothing is sent any more.
-        forked: this is a child of the process that made the client.
         thread: the identity of the I/O thread, once it has run.
     """
 
@@ -112,7 +108,6 @@ class Dispatcher(LinkOwner):
         # How often the inbox was emptied, and that number when the I/O thread was last woken.
         self._drained = 0
         self._woken_after = -1
-        self._ids: deque[bytes] = deque()
         # If this process dies, its leases are found by it.
         self._own_half = hello.incarnation[:CLIENT_KEY_BYTES]
         self._ready: deque[Request] = deque()
@@ -132,12 +127,16 @@ class Dispatcher(LinkOwner):
         self.on_dial_failed: Callable[[], object] | None = None
         self.closing = False
         self.stopped = False
-        self.forked = False
+        self._process = this_process()
         self.thread = 0
         self.link = LeaderLink(env, connector, hello, self)
-        _all.add(self)
 
     # From any thread.
+
+    @property
+    def forked(self) -> bool:
+        """Whether this is a child of the process that made the client. The child must not use it."""
+        return this_process() is not self._process
 
     def start(self, call: Call, waiter: Waiter | None) -> None:
         """Begin a call. ``waiter`` gets its result, whatever happens."""
@@ -155,7 +154,9 @@ class Dispatcher(LinkOwner):
         if self._woken_after != drained:
             try:
                 self._env.call_from_thread(self._drain)
-            except RuntimeError:
+            except RuntimeError as error:
+                if not is_closed_loop(error):
+                    raise
                 return False
             # Only now: a signal may interrupt this thread before the wake-up, and others must still be able to wake the I/O thread.
             self._woken_after = drained
@@ -222,16 +223,24 @@ class Dispatcher(LinkOwner):
             request.on_stopped()
 
     def _answered(self, connection: NodeConnection, request: Request, payload: bytes) -> None:
-        """A caller's own thread has read its reply."""
+        """A caller's own thread has read its reply. What a signal handler raises here must reach the caller, whatever its type."""
+        try:
+            message = decode(payload)
+            if message is None or not request.settles(reply := checked_reply(message[1])):
+                self.post(self._take_reply, connection, request, payload)
+                return
+            request.state = RequestState.DONE
+            request.on_reply(reply, request.sent_at)
+        except MalformedReplyError:
+            self.post(request.on_malformed)
+
+    def _take_reply(self, connection: NodeConnection, request: Request, payload: bytes) -> None:
         try:
             reply = checked_reply(unpack(payload)[1])
-            if request.settles(reply):
-                request.state = RequestState.DONE
-                request.on_reply(reply, request.sent_at)
-            else:
-                self.post(self.replied, connection, request, reply, request.sent_at)
-        except (ValueError, IndexError, TypeError):
-            self.post(request.on_malformed)
+        except ValueError:
+            request.on_malformed()
+        else:
+            self.replied(connection, request, reply, request.sent_at)
 
     def catch_up(self) -> None:
         """Take care of what callers' threads have begun, and what is not over yet."""
@@ -288,14 +297,7 @@ class Dispatcher(LinkOwner):
 
     def new_id(self) -> bytes:
         """Return 16 bytes that nobody else has: half of them name this client, the others are unpredictable. From any thread."""
-        try:
-            return self._ids.popleft()
-        except IndexError:
-            # One system call for many ids. A forked child never gets here, so ids are not shared.
-            own, width = self._own_half, ID_BYTES - CLIENT_KEY_BYTES
-            block = self._env.entropy(width * IDS_AT_ONCE)
-            self._ids.extend([own + block[at : at + width] for at in range(width, len(block), width)])
-            return own + block[:width]
+        return self._own_half + self._env.entropy(ID_BYTES - CLIENT_KEY_BYTES)
 
     def wall(self) -> float:
         return self._env.wall()
@@ -545,16 +547,3 @@ class Dispatcher(LinkOwner):
         if request.reached and self.link.leading:
             return Trouble(f"the node refused it: {request.reached} is reached", reached=request.reached)
         return self.link.trouble()
-
-
-_all: WeakSet[Dispatcher] = WeakSet()
-
-
-def _disown() -> None:
-    for dispatcher in list(_all):
-        dispatcher.forked = True
-        for listener in dispatcher.listeners:
-            listener.forked()
-
-
-in_forked_children(_disown)

@@ -27,8 +27,7 @@ class HeldLeases(LinkListener):
     """All leases of one client.
 
     Attributes:
-        guard: held while the state of a lease changes, never longer. Reentrant: the garbage collector may run meanwhile, and end the
-            ``with`` block of another lease on the same thread.
+        guard: held while the state of a lease changes, never longer.
         leases: by token.
     """
 
@@ -189,13 +188,6 @@ class HeldLeases(LinkListener):
         for lease in list(self.leases.values()):
             self.lose(lease, LossReason.CLUSTER_CHANGED)
 
-    def forked(self) -> None:
-        # A thread of the parent may have held the old guard. That thread does not exist here.
-        self.guard = threading.RLock()
-        for lease in list(self.leases.values()):
-            if not lease.reason:
-                lease.told, lease.reason = True, LossReason.PROCESS_FORKED
-
     # The end of the client.
 
     def announce_close(self) -> None:
@@ -223,4 +215,3 @@ def _call(callback: Callable[[], object]) -> None:
     except BaseException:
         # Also SystemExit: it would end the I/O thread, and every other lease with it.
         logger.exception("lease.callback_raised callback=%r", callback)
-

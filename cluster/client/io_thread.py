@@ -13,7 +13,8 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import WeakSet
 
 from tenure.cluster.platform import logs
-from tenure.cluster.platform.env import RealEnv, in_forked_children, new_loop, process_id
+from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.forks import PerProcess, this_process
 
 logger = logging.getLogger(__name__)
 
@@ -22,8 +23,11 @@ T = TypeVar("T")
 JOIN_S: Final = 2.0
 
 
-class _Thread(threading.Thread):
-    """``on_io_thread`` knows I/O threads by this type."""
+class _Here(threading.local):
+    is_io_thread = False
+
+
+_here: Final = _Here()
 
 
 class IoThread:
@@ -40,10 +44,10 @@ class IoThread:
         self, name: str = "tenure-io", make_env: Callable[[asyncio.AbstractEventLoop], RealEnv] = RealEnv
     ) -> None:
         self._loop = new_loop()
-        self._process = process_id()
+        self._process = this_process()
         self.env = make_env(self._loop)
         self.at_end: Callable[[], Coroutine[Any, Any, None]] | None = None
-        self._thread = _Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         try:
             self._thread.start()
         except BaseException:
@@ -56,6 +60,7 @@ class IoThread:
         return self._thread.is_alive()
 
     def _run(self) -> None:
+        _here.is_io_thread = True
         logs.log_in_background()
         asyncio.set_event_loop(self._loop)
         try:
@@ -84,7 +89,7 @@ class IoThread:
 
     def stop(self) -> None:
         """End the loop and its thread, within ``JOIN_S``. Called on the thread itself, it only ends the loop."""
-        if self._process != process_id():
+        if self._process is not this_process():
             return
         try:
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -136,30 +141,29 @@ class ExitHook:
         """Must not take longer than a second or two."""
 
 
-_leavers: WeakSet[ExitHook] = WeakSet()
+# The parent's clients are not a child's to close.
+_leavers: Final[PerProcess[WeakSet[ExitHook]]] = PerProcess(WeakSet)
 
 
 def at_exit(leaver: ExitHook) -> None:
-    _leavers.add(leaver)
+    _leavers.get().add(leaver)
 
 
 def forget_exit(leaver: ExitHook) -> None:
-    _leavers.discard(leaver)
+    _leavers.get().discard(leaver)
 
 
 def on_io_thread() -> bool:
-    """Whether the calling thread is an I/O thread, of any client."""
-    return type(threading.current_thread()) is _Thread
+    """Whether the calling thread is an I/O thread, of any client. It must not block: callbacks of ``lost.on_set`` run there."""
+    return _here.is_io_thread
 
 
 def _leave_all() -> None:
-    for leaver in list(_leavers):
+    for leaver in list(_leavers.get()):
         try:
             leaver.leave()
         except Exception:
             logger.exception("client.leave_failed")
 
 
-# The parent's clients are not the child's to close.
-in_forked_children(_leavers.clear)
 atexit.register(_leave_all)

@@ -12,6 +12,7 @@ from types import TracebackType
 from tenure.cluster.client import arguments, replies
 from tenure.cluster.client.client import Client
 from tenure.cluster.client.handover import ExportRequest
+from tenure.cluster.client.io_thread import on_io_thread
 from tenure.cluster.client.lease_requests import ExtendRequest, VerifyRequest
 from tenure.cluster.client.lease_state import Confidence, LeaseState, LostEvent
 from tenure.cluster.client.results import TaskWaiter
@@ -172,7 +173,7 @@ class Lease(Handle):
     warning, because the work may still be running.
 
     ``with lease:`` raises ``LeaseLostError`` on entry if the lease is over. It releases the lease on every way out, and never hides an
-    error of its body. Where blocking could deadlock, for example on the coordinator's I/O thread, it only begins the release.
+    error of its body. On an I/O thread it only begins the release.
     """
 
     __slots__ = ()
@@ -249,8 +250,7 @@ class Lease(Handle):
     ) -> None:
         outcome = outcome_of(error)
         try:
-            if self._client.would_deadlock():
-                # The garbage collector may end a generator, and the ``with`` block in it, on any thread.
+            if on_io_thread():
                 self.release_soon(outcome)
             else:
                 self.release(outcome)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 
 from tenure.cluster.client import arguments
+from tenure.cluster.client.io_thread import on_io_thread
 from tenure.cluster.client.lease import AsyncLease, Handle, Lease, enter, outcome_of
 from tenure.cluster.client.results import ThreadWaiter
 from tenure.cluster.client.values import Extended, ExtendOutcome, NotHeld, Unknown
@@ -83,7 +84,7 @@ class LeaseSet(tuple[Lease, ...]):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         outcome = outcome_of(error)
         try:
-            if self[0]._client.would_deadlock():
+            if on_io_thread():
                 _release_soon(self, outcome)
             else:
                 self.release(outcome)

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from typing import Final, Literal, Protocol
 
 from tenure.cluster.errors import LossReason
+from tenure.cluster.platform.forks import this_process
 from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.limits import CLOCK_DRIFT
 
@@ -94,6 +95,7 @@ class LeaseState:
         self, owner: LeaseOwner, name: bytes, acq_id: bytes, token: int, slot: int, node_id: bytes, lease_ms: int, auto_extend: bool
     ) -> None:
         self.owner = owner
+        self.process = this_process()
         self.name = name
         self.acq_id = acq_id
         self.token = token
@@ -130,9 +132,15 @@ class LeaseState:
             if deadline > self.own_deadline:
                 self.own_deadline = deadline
 
+    def _ended(self) -> bool:
+        if not self.reason and this_process() is not self.process:
+            # Without the guard, which a thread of the parent may have held during the fork.
+            self.told, self.reason = True, LossReason.PROCESS_FORKED
+        return bool(self.reason)
+
     def over(self) -> bool:
         """Whether the lease is over for its holder. Looks at the clock."""
-        if self.reason:
+        if self._ended():
             return True
         now = self.owner.clock()
         if now < self.own_deadline or now < self.deadline():
@@ -147,7 +155,7 @@ class LeaseState:
         return self.owner.clock() >= self.deadline() if self.reason == LossReason.CLOSING else self.over()
 
     def remaining(self) -> float:
-        if self.reason:
+        if self._ended():
             return 0.0
         return max(0.0, self.deadline() - self.owner.clock())
 
@@ -283,9 +291,10 @@ class LostEvent:
 
     def _add(self, callback: Callable[[], object]) -> Callable[[], None]:
         lease = self._lease
+        if lease._ended():
+            callback()
+            return lambda: None
         key = object()
-        # No function is called under the guard, here and below. Python runs signal handlers after a call, and a handler may wait for a
-        # thread that needs the guard.
         with lease.owner.guard:
             late = lease.reason != ""
             if not late:
@@ -297,7 +306,7 @@ class LostEvent:
 
         def cancel() -> None:
             with lease.owner.guard:
-                if lease.callbacks is not None and key in lease.callbacks:
-                    del lease.callbacks[key]
+                if lease.callbacks is not None:
+                    lease.callbacks.pop(key, None)
 
         return cancel

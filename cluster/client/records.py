@@ -151,7 +151,7 @@ class Records(Verbs):
             Unavailable: the record was not written, or a limit of the cluster is reached.
             Indeterminate: no answer in time. The record may have been written, or may be written in a moment. The client does not try
                 again.
-            UsageError: a bad argument, a closed coordinator, or a forked child. Nothing was sent.
+            UsageError: a bad argument, or a closed coordinator. Nothing was sent.
         """
         data = arguments.record_value(value)
 

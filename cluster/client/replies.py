@@ -36,6 +36,10 @@ Grant = tuple[int, int, int, bool]
 """Token, slot, remaining milliseconds, and whether the lease is revoked."""
 
 
+class MalformedReplyError(ValueError):
+    """A reply does not follow the protocol."""
+
+
 class Trouble(NamedTuple):
     """Why no reply came, for each address.
 
@@ -52,7 +56,7 @@ class Trouble(NamedTuple):
 
 def _whole(value: Any) -> int:
     if type(value) is not int or value < 0:
-        raise ValueError("not a whole number")
+        raise MalformedReplyError("not a whole number")
     return value
 
 
@@ -61,22 +65,22 @@ def malformed(about: str) -> ProtocolError:
 
 
 def grants(reply: Reply, count: int, *, many: bool) -> list[Grant]:
-    """The leases of an OK reply. Raises ValueError if it is malformed."""
+    """The leases of an OK reply. Raises MalformedReplyError if it is malformed."""
     rows = reply[1] if many else [reply[1:]]
     if type(rows) is not list or len(rows) != count:
-        raise ValueError("not as many grants as names")
+        raise MalformedReplyError("not as many grants as names")
     found = []
     for row in rows:
         if type(row) is not list or len(row) < 4:
-            raise ValueError("not a grant")
+            raise MalformedReplyError("not a grant")
         found.append((_whole(row[0]), _whole(row[1]), _whole(row[2]), bool(row[3])))
     return found
 
 
 def number(reply: Reply, at: int) -> int:
-    """One whole number of a reply. Raises ValueError if there is none."""
+    """One whole number of a reply. Raises MalformedReplyError if there is none."""
     if len(reply) <= at:
-        raise ValueError("the answer is too short")
+        raise MalformedReplyError("the answer is too short")
     return _whole(reply[at])
 
 

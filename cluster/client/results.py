@@ -182,15 +182,10 @@ class _Bridge:
 
 
 _bridges: WeakKeyDictionary[asyncio.AbstractEventLoop, _Bridge] = WeakKeyDictionary()
-# Reentrant: the garbage collector may run while it is held, and end an ``async with`` block on the same thread.
-_bridges_guard = threading.RLock()
 
 
 def _bridge_to(loop: asyncio.AbstractEventLoop) -> _Bridge:
-    with _bridges_guard:
-        bridge = _bridges.get(loop)
-        # ``setdefault``, because the garbage collector may have made another bridge while this one was made.
-        return bridge if bridge is not None else _bridges.setdefault(loop, _Bridge())
+    return _bridges.get(loop) or _bridges.setdefault(loop, _Bridge())
 
 
 def look_for_closed_loops() -> None:

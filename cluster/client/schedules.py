@@ -14,7 +14,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Final, Literal
 
 from tenure.cluster.client import arguments, operations
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.client import AsyncVerbs, Clients, Verbs
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.values import LeaderState, Record
 from tenure.cluster.errors import UsageError, VersionConflictError
@@ -174,16 +174,16 @@ def _run_now(control: Control, newest: Record | None, now_ms: int) -> Control:
     return replace(control, run_after=token_of(newest))
 
 
-class Schedules:
+class Schedules(Verbs):
     """``coordinator.schedules``. Names are as stored, such as ``tenant:acme:report`` for a tenant's schedule.
 
     ``timeout``: seconds for each request; None: the coordinator's. Errors as in ``Records``, and UsageError if the name's records are not
     those of a schedule.
     """
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._records = Records(client)
+    def __init__(self, clients: Clients) -> None:
+        super().__init__(clients)
+        self._records = Records(clients)
 
     def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """Whether the schedule is paused, and what ran when. A schedule that has never run has no runs."""
@@ -228,12 +228,12 @@ class Schedules:
                 return
 
 
-class AsyncSchedules:
+class AsyncSchedules(AsyncVerbs):
     """The verbs of ``Schedules`` as coroutines."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._records = AsyncRecords(client)
+    def __init__(self, clients: Clients) -> None:
+        super().__init__(clients)
+        self._records = AsyncRecords(clients)
 
     async def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """See ``Schedules.state``."""

@@ -155,8 +155,6 @@ class ThreadWatch(WatchCursor[Item]):
         self._waiter: ThreadWaiter | None = None
         # Reentrant, because such a lock knows its owner: a thread that is interrupted as it gets the lock can still release it.
         self._turn = threading.RLock()
-        # The thread that waits in a step now.
-        self._stepping = 0
 
     def __iter__(self: Self) -> Self:
         return self
@@ -175,7 +173,7 @@ class ThreadWatch(WatchCursor[Item]):
             timeout: seconds, 0.001 to 1 day. None: no limit.
 
         Raises:
-            UsageError: a bad ``timeout``, a forked child, or called on the coordinator's I/O thread or in a signal handler during a step.
+            UsageError: a bad ``timeout``, a forked child, or called on the coordinator's I/O thread.
             Unavailable: the coordinator was closed.
             ProtocolError: the other side does not speak this protocol.
         """
@@ -183,21 +181,16 @@ class ThreadWatch(WatchCursor[Item]):
 
     def _next(self, until: float | None) -> Item | None:
         """Returns None if the watch is closed, or if ``until`` passed before an event came or another thread left its step."""
-        me, clock = threading.get_ident(), self._client.dispatcher.clock
-        if self._stepping == me:
-            raise UsageError("a step of this watch is under way in this very thread", "open a watch of its own for a signal handler")
+        clock = self._client.dispatcher.clock
         try:
             if not self._turn.acquire(timeout=-1 if until is None else max(0.0, until - clock())):
                 return None
-            self._stepping = me
             while not self._closed:
                 told = self._step(until)
                 if told is not None or (until is not None and clock() >= until):
                     return told
             return None
         finally:
-            if self._stepping == me:
-                self._stepping = 0
             # Another thread may have kept the lock all the time.
             with contextlib.suppress(RuntimeError):
                 self._turn.release()

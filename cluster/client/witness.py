@@ -109,10 +109,6 @@ class Witness(LinkListener):
             self._neighbours.close()
             self._neighbours = None
 
-    def forked(self) -> None:
-        if self._neighbours is not None:
-            self._neighbours.forked()
-
     def _report(self, ids: list[bytes]) -> None:
         now = self._dispatcher.clock()
         for each in ids:

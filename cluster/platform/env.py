@@ -44,7 +44,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
     Raises:
         UsageError: the loop cannot run in this program: its callers would wait for ever.
     """
-    _check_threads()
+    check_threads()
     try:
         import uvloop
     except ImportError:
@@ -62,7 +62,7 @@ def _loop_clock() -> float:
     return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
-def _check_threads() -> None:
+def check_threads() -> None:
     """Raise UsageError if I/O cannot have a thread of its own."""
     if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
         raise UsageError(
@@ -85,13 +85,9 @@ def process_id() -> int:
     return os.getpid()
 
 
-def in_forked_children(call: Callable[[], object]) -> None:
-    """Call ``call`` first of all in every process that is forked from this one."""
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=call)
-
-
-in_forked_children(logs.forget)
+def is_closed_loop(error: RuntimeError) -> bool:
+    """Return whether a closed event loop raised this error. A signal handler may raise a RuntimeError at the same place."""
+    return error.args == ("Event loop is closed",)
 
 
 def entropy(count: int) -> bytes:

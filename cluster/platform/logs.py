@@ -1,7 +1,7 @@
 """Keeps log handlers from blocking the threads that leases depend on: a separate thread calls the handlers for them.
 
-Handlers belong to the program. One may send mail, or write to a pipe that nobody reads. Each has a lock, and a signal handler may have
-interrupted its owner. An I/O thread that waited for a handler could not renew leases, or report a lost lease in time (I8).
+Handlers belong to the program. One may send mail, or write to a pipe that nobody reads. An I/O thread that waited for a handler
+could not renew leases, or report a lost lease in time (I8).
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import queue
 import threading
 from collections.abc import Callable
 from typing import Final
+
+from tenure.cluster.platform.forks import PerProcess
 
 logger = logging.getLogger(__name__)
 
@@ -57,11 +59,11 @@ def _enabled(found: logging.Logger) -> Callable[[int], bool]:
 
 def _goes_on(record: logging.LogRecord) -> bool:
     """A logger's filter: return whether the calling thread may call the handlers itself."""
-    return not _here.hurries or not _thread.submit(lambda: logging.getLogger(record.name).handle(record))
+    return not _here.hurries or not _threads.get().submit(lambda: logging.getLogger(record.name).handle(record))
 
 
 class BackgroundThread:
-    """Runs calls in order on a thread of its own, which starts with the first call. Callers never wait.
+    """Runs calls in order on a thread of its own, which starts with the first call and ends with ``finish``. Callers never wait.
 
     Args:
         most: this many calls may wait. Further ones are dropped.
@@ -72,34 +74,39 @@ class BackgroundThread:
         self._name = name
         self._most = most
         self._report = report
-        self._calls: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
-        # Reentrant, because the garbage collector may log in between.
+        self._calls: queue.SimpleQueue[Callable[[], object] | threading.Event] = queue.SimpleQueue()
         self._starting = threading.RLock()
-        self._runs = False
+        self._thread: threading.Thread | None = None
         self._dropped = 0
 
     def submit(self, call: Callable[[], object]) -> bool:
         """Queue or drop a call, whose errors are ignored. Returns False if the system refuses a thread."""
-        with self._starting:
-            if not self._runs:
-                self._runs = True
-                try:
-                    threading.Thread(target=self._run, name=self._name, daemon=True).start()
-                except RuntimeError:
-                    self._runs = False
-                    return False
         if self._calls.qsize() >= self._most:
             self._dropped += 1
             return True
         dropped, self._dropped = self._dropped, 0
         if dropped:
             self._report(dropped)
-        self._calls.put(call)
+        with self._starting:
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                try:
+                    self._thread.start()
+                except RuntimeError:
+                    self._thread = None
+                    return False
+            self._calls.put(call)
         return True
 
     def _run(self) -> None:
-        while True:
+        while self._thread is threading.current_thread():
             call = self._calls.get()
+            if isinstance(call, threading.Event):
+                with self._starting:
+                    if self._calls.empty():
+                        self._thread = None
+                call.set()
+                continue
             # Nobody can handle an error here, and other calls wait.
             with contextlib.suppress(BaseException):
                 call()
@@ -108,11 +115,15 @@ class BackgroundThread:
 
     def finish(self, limit_s: float) -> bool:
         """Wait until all calls so far have run, for at most ``limit_s`` seconds. Returns whether they have."""
-        if not self._runs:
-            return True
         reached = threading.Event()
-        self._calls.put(reached.set)
-        return reached.wait(limit_s)
+        with self._starting:
+            thread = self._thread
+            if thread is None:
+                return True
+            self._calls.put(reached)
+        if reached.wait(limit_s) and self._thread is not thread:
+            thread.join()
+        return reached.is_set()
 
 
 def _new_thread() -> BackgroundThread:
@@ -120,18 +131,12 @@ def _new_thread() -> BackgroundThread:
     return BackgroundThread("tenure-log", QUEUED_MAX, lambda count: logger.warning("log.dropped records=%d hint=%s", count, hint))
 
 
-_thread = _new_thread()
+_threads: Final = PerProcess(_new_thread)
 
 
 def flush(limit_s: float = EXIT_S) -> bool:
     """Wait until the handlers have all records so far, for at most ``limit_s`` seconds. Returns whether they have."""
-    return _thread.finish(limit_s)
-
-
-def forget() -> None:
-    """Start over in a forked child, which lacks the parent's thread."""
-    global _thread  # noqa: PLW0603
-    _thread = _new_thread()
+    return _threads.get().finish(limit_s)
 
 
 atexit.register(flush)

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.cluster._socket import open_process
+from tenure.cluster.platform.files import release_after_fork
 from tenure.cluster.platform.ports import Env
 
 logger = logging.getLogger(__name__)
@@ -176,12 +177,6 @@ class Neighbours:
             os.close(life)
         self._awaited.clear()
 
-    def forked(self) -> None:
-        """This is a forked child. The loop's files belong to its parent as well, so the loop is left alone."""
-        for connection in (self._listener, *(neighbour.connection for neighbour in self._known)):
-            if connection is not None:
-                connection.close()
-
     def register(self, client_id: bytes) -> None:
         """When this process has died, let the others call ``died`` with this id."""
         self._clients[client_id] = None
@@ -206,6 +201,7 @@ class Neighbours:
         one = None
         try:
             one = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            release_after_fork(one)
             try:
                 one.connect(self._place)
             except ConnectionRefusedError:
@@ -236,6 +232,7 @@ class Neighbours:
             self._env.call_later(_DYING_S, self._meet)
             return
         one.setblocking(False)
+        release_after_fork(one)
         try:
             self._know(one)
         except OSError as error:

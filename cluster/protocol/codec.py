@@ -46,9 +46,7 @@ def unpack(data: bytes) -> Any:
     try:
         # The length limit refuses timestamps, which the hook does not see.
         return msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0, ext_hook=_refuse_extension)
-    except ValueError:
-        raise
-    except Exception as error:
+    except (TypeError, msgpack.UnpackException) as error:
         # The pure Python version of msgpack raises other types for some malformed bytes.
         raise ValueError(f"not msgpack: {type(error).__name__}") from error
 

@@ -16,7 +16,7 @@ from tenure._futures import ThreadFuture
 from tenure._thread_pool import ThreadPool
 from tenure.cluster.client import IoThread
 from tenure.cluster.client.results import ThreadWaiter
-from tenure.cluster.platform.env import in_forked_children, process_id
+from tenure.cluster.platform.forks import PerProcess
 
 T = TypeVar("T")
 
@@ -29,7 +29,6 @@ class Background:
 
     def __init__(self) -> None:
         self._io = IoThread("tenure-runs")
-        self._process = process_id()
         # Each run, with a function that says whether it still waits for its name.
         self._live: dict[ThreadFuture[Any], Callable[[], bool]] = {}
         self._tasks: dict[ThreadFuture[Any], asyncio.Task[None]] = {}
@@ -71,10 +70,7 @@ class Background:
         return self._io.start(work)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine as ``run`` does, and wait for it. An interrupt cancels it.
-
-        This does not use ``Future.result``: a signal handler that interrupts that and waits for the loop would deadlock.
-        """
+        """Run a coroutine as ``run`` does, and wait for it. An interrupt cancels it."""
         waiter = ThreadWaiter()
         begun: list[asyncio.Task[T]] = []
 
@@ -134,47 +130,26 @@ class Background:
             if waits is not None and waits():
                 future.cancel()
 
-    def discard(self) -> None:
-        """End a loop that was never used, because another thread was faster."""
-        self._io.stop()
-
     def leave(self) -> None:
         """Cancel waiting runs when the interpreter exits, and give running ones ``EXIT_S`` seconds. Leases that remain expire."""
-        if self._process == process_id():
-            runs = list(self._live)
-            self.stop_waiting(runs)
-            closing = [self.run(close()) for close in list(self.closers.values())]
-            concurrent.futures.wait([*runs, *closing], EXIT_S)
+        runs = list(self._live)
+        self.stop_waiting(runs)
+        closing = [self.run(close()) for close in list(self.closers.values())]
+        concurrent.futures.wait([*runs, *closing], EXIT_S)
 
 
-# Holds the one of this process under the key ``_ONE``. No lock: a signal handler may interrupt its making and need one, too. The
-# first to store it wins.
-_made: Final[dict[str, Background]] = {}
-_ONE: Final = "background"
+_backgrounds: Final = PerProcess(Background)
 
 
 def background() -> Background:
     """Return the one of this process."""
-    found = _made.get(_ONE)
-    if found is None:
-        mine = Background()
-        found = _made.setdefault(_ONE, mine)
-        if found is not mine:
-            mine.discard()
-    return found
-
-
-def _forget() -> None:
-    """A forked child has none of its parent's threads."""
-    _made.clear()
+    return _backgrounds.get()
 
 
 def _leave() -> None:
-    found = _made.get(_ONE)
-    if found is not None:
+    if found := _backgrounds.peek():
         found.leave()
 
 
-in_forked_children(_forget)
 # Registered after the client's own hook, so it runs before that one, while coordinators can still release.
 atexit.register(_leave)

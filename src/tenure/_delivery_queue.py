@@ -1,7 +1,6 @@
 """Queues to sinks, listeners and metrics, each with a thread of its own, so that none of them can hold up a run.
 
-``put`` never waits. A full queue drops new entries and counts them. The garbage collector may end a run in the middle of another
-``put``, so these queues are reentrant.
+``put`` never waits. A full queue drops new entries and counts them.
 """
 
 from __future__ import annotations
@@ -15,7 +14,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
-from tenure.cluster.platform.env import boot_clock, in_forked_children, process_id
+from tenure.cluster.platform.env import boot_clock
+from tenure.cluster.platform.forks import PerProcess
 
 log = logging.getLogger(__name__)
 
@@ -34,8 +34,8 @@ class _Stop:
 class DeliveryQueue(Generic[T]):
     """A queue and the thread that empties it.
 
-    The thread ends when the queue is closed, or when nobody refers to the queue and it is empty. Queued entries keep the queue
-    alive.
+    Each process starts its own thread, with its first entry. The thread ends when the queue is closed, or when nobody refers to the queue
+    and it is empty. Queued entries keep the queue alive.
 
     Args:
         shown: the first word of its log lines.
@@ -43,52 +43,53 @@ class DeliveryQueue(Generic[T]):
         end: called once after the last entry. It must not raise.
 
     Attributes:
-        dropped: how many entries were lost, because the queue was full or the process was forked.
+        dropped: how many entries were lost, because the queue was full or the system refused a thread.
     """
 
     def __init__(self, shown: str, take: Callable[[list[T]], object], end: Callable[[], object] = lambda: None) -> None:
         self.dropped = 0
         self._shown = shown
-        self._process = process_id()
-        self._queue: queue.SimpleQueue[tuple[DeliveryQueue[T], T] | threading.Event | _Stop] = queue.SimpleQueue()
-        self._done = threading.Event()
-        self._thread = threading.Thread(
-            target=_serve, args=(self._queue, take, end, self._done), name=f"tenure-{shown}", daemon=True
-        )
-        self._thread.start()
-        self._last = weakref.finalize(self, self._queue.put, _Stop())
-        self._last.atexit = False
+        self._feeds = PerProcess(functools.partial(_Feed, shown, take, end))
 
     def put(self, entry: T) -> None:
-        if process_id() != self._process:
+        try:
+            entries = self._feeds.get().entries
+        except RuntimeError:
             self.dropped += 1
             return
-        if self._queue.qsize() >= QUEUED_MAX:
+        if entries.qsize() >= QUEUED_MAX:
             if self.dropped == 0:
                 log.warning("%s.full queued=%d hint=it is too slow, and new entries are dropped", self._shown, QUEUED_MAX)
             self.dropped += 1
             return
-        self._queue.put((self, entry))
+        entries.put((self, entry))
 
     def mark(self) -> threading.Event:
         """Return an event that is set when all entries so far are taken. It is never set if the thread has died of one of them."""
-        reached = threading.Event()
-        if self._is_over():
+        reached, feed = threading.Event(), self._feeds.peek()
+        if feed is None or feed.done.is_set():
             reached.set()
         else:
-            self._queue.put(reached)
+            feed.entries.put(reached)
         return reached
-
-    def _is_over(self) -> bool:
-        """Return True if nothing more will be taken here."""
-        return self._done.is_set() or process_id() != self._process
 
     def close(self, limit_s: float) -> bool:
         """Take the queued entries, then end. Returns whether that was done in time."""
-        if self._thread.is_alive():
-            self._queue.put(_Stop())
-        self._thread.join(limit_s)
-        return self._is_over() and not self._thread.is_alive()
+        feed = self._feeds.get()
+        feed.entries.put(_Stop())
+        feed.thread.join(limit_s)
+        return feed.done.is_set() and not feed.thread.is_alive()
+
+
+class _Feed:
+    """The entries and the thread of a ``DeliveryQueue`` in one process."""
+
+    def __init__(self, shown: str, take: Callable[[list[Any]], object], end: Callable[[], object]) -> None:
+        self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
+        self.done = threading.Event()
+        self.thread = threading.Thread(target=_serve, args=(self.entries, take, end, self.done), name=f"tenure-{shown}", daemon=True)
+        self.thread.start()
+        weakref.finalize(self, self.entries.put, _Stop()).atexit = False
 
 
 def _serve(
@@ -119,20 +120,15 @@ def _serve(
 
 
 # One queue for each listener and each metrics object, whichever electors have it, so that it is never called twice at once.
-_shared: weakref.WeakValueDictionary[tuple[int, int], DeliveryQueue[Callable[[], object]]] = weakref.WeakValueDictionary()
-# Reentrant: a signal handler or the garbage collector may make a queue while this thread does.
-_guard = threading.RLock()
+_shared: weakref.WeakValueDictionary[int, DeliveryQueue[Callable[[], object]]] = weakref.WeakValueDictionary()
+_guards: Final = PerProcess(threading.Lock)
 
 
 def queue_of(taker: object, shown: str) -> DeliveryQueue[Callable[[], object]]:
     """Return the queue of calls to ``taker``. Queued calls must not raise, and must refer to ``taker`` to keep it alive."""
-    key = (process_id(), id(taker))
-    with _guard:
-        feed = _shared.get(key)
-        if feed is None:
-            # The thread refers to ``taker``, so no other object gets its ``id``.
-            feed = _shared.setdefault(key, DeliveryQueue(shown, functools.partial(_call_all, taker)))
-        return feed
+    with _guards.get():
+        # The queue refers to ``taker``, so no other object gets its ``id``.
+        return _shared.setdefault(id(taker), DeliveryQueue(shown, functools.partial(_call_all, taker)))
 
 
 def _call_all(taker: object, calls: list[Callable[[], object]]) -> None:
@@ -142,18 +138,9 @@ def _call_all(taker: object, calls: list[Callable[[], object]]) -> None:
 
 def flush_all(limit_s: float) -> bool:
     """Wait until all listeners and metrics of this process have heard everything so far. Returns whether they have, in time."""
-    own = process_id()
-    marks = [feed.mark() for (process, _), feed in list(_shared.items()) if process == own]
+    marks = [feed.mark() for feed in list(_shared.values())]
     until = boot_clock() + limit_s
     return all(mark.wait(max(0.0, until - boot_clock())) for mark in marks)
 
 
-def _forget() -> None:
-    """A forked child has none of its parent's threads, and one of them may have held the lock."""
-    # One per process: a module is the place for it.
-    global _guard  # noqa: PLW0603
-    _guard = threading.RLock()
-
-
-in_forked_children(_forget)
 atexit.register(flush_all, EXIT_S)

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, Protocol, TypeVar, runtime_checkable
 
 from tenure._delivery_queue import DeliveryQueue
 from tenure._run import Run, RunObserver
-from tenure.cluster.client import arguments, on_io_thread
+from tenure.cluster.client import arguments
 from tenure.cluster.errors import LeaseLostError, UsageError
 from tenure.cluster.platform.env import entropy
 from tenure.cluster.protocol.codes import Outcome
@@ -134,14 +134,14 @@ class HistoryObserver(RunObserver):
 class History:
     """Keeps a record of every run of the electors that you give it to, as ``history=…``. Close it, or use it in a ``with``.
 
-    Each sink has a daemon thread and a queue of 10,000 records. A forked child needs a history of its own.
+    In each process, each sink has a daemon thread and a queue of 10,000 records.
 
     Args:
         sinks: where the records go: one or several.
         skipped: also record runs that were not granted their name.
 
     Attributes:
-        dropped: how many records were lost, because a queue was full, the history was closed, or the process was forked.
+        dropped: how many records were lost, because a queue was full or the history was closed.
         failed: how many records were lost because a sink raised.
 
     Raises:
@@ -215,8 +215,7 @@ class History:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        # The garbage collector may leave the ``with`` block on a thread that renews leases.
-        self.close(limit=0.0 if on_io_thread() else CLOSE_LIMIT_S)
+        self.close()
 
 
 class _Sink:

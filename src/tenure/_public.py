@@ -87,6 +87,7 @@ from tenure.scorers import RecentSuccessScorer as RecentSuccessScorer
 from tenure.scorers import SuccessRateScorer as SuccessRateScorer
 from tenure.scorers import WeightedScorer as WeightedScorer
 from tenure.scorers import WeightScorer as WeightScorer
+from tenure.serving import serve as serve
 from tenure.strategic_elector import AsyncStrategicLeaderElector as AsyncStrategicLeaderElector
 from tenure.strategic_elector import StrategicLeaderElector as StrategicLeaderElector
 from tenure.strategies import FifoStrategy as FifoStrategy

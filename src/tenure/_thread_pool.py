@@ -33,8 +33,7 @@ class ThreadPool:
     def __init__(self, name: str, limit: int = WORKERS_MAX) -> None:
         self._name = name
         self._limit = limit
-        # Reentrant: the garbage collector may close this pool while its thread is in here.
-        self._change = threading.Condition(threading.RLock())
+        self._change = threading.Condition()
         self._jobs: deque[Job] = deque()
         self._threads: set[threading.Thread] = set()
         self._idle = 0
@@ -98,10 +97,7 @@ class ThreadPool:
             self._closed = True
             self._change.notify_all()
             threads = self._threads - {threading.current_thread()}
-            # Each thread that ends wakes this one. With no patience, the lock is not given away in between: see ``_change``.
-            ended = not self._threads & threads or (
-                patience_s > 0 and self._change.wait_for(lambda: not self._threads & threads, patience_s)
-            )
+            ended = self._change.wait_for(lambda: not self._threads & threads, patience_s)
         if ended:
             for thread in threads:
                 thread.join()

@@ -31,6 +31,7 @@ from tenure.recipes import AsyncLimit as Limit
 from tenure.recipes import AsyncMigrationGate as MigrationGate
 from tenure.recipes import AsyncSupervisor as Supervisor
 from tenure.schedules import AsyncSchedule as Schedule
+from tenure.serving import serve_async as serve
 from tenure.strategic_elector import AsyncStrategicLeaderElector as StrategicLeaderElector
 
 __all__ = [
@@ -54,6 +55,7 @@ __all__ = [
     "join",
     "join_or_connect",
     "local",
+    "serve",
 ]
 
 join = awaitable(embedded.join)

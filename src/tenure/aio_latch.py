@@ -150,6 +150,11 @@ class AsyncLeaderLatch(AsyncSingleElector):
         return None if ended is None else ended.result()
 
     @property
+    def started(self) -> bool:
+        """Whether ``start`` or ``run`` was called."""
+        return self._task is not None
+
+    @property
     def lease(self) -> AsyncLease | None:
         """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
         lease = self._lease

@@ -91,7 +91,7 @@ def leader_only(
     Args:
         elector: a ``LeaderElector`` for functions and generators, or an ``AsyncLeaderElector`` for coroutine functions and async
             generators. Its options hold for every call. Or a function that returns one, called at
-            each call: a forked worker can open its own coordinator there, with ``wait=False``.
+            each call.
         name: a name; a name with parameters of the function in braces, such as ``"report-{region}"``; or a function that takes the
             call's arguments and returns the name. Parameters in braces must be texts or integers.
         failure_mode: what a call does in an outage. ``"raise"``: raise ``Unavailable`` or ``Indeterminate``. ``"skip"``: behave as

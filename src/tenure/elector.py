@@ -231,14 +231,10 @@ def _release(run: Run[T], granted: list[Lease | None]) -> None:
     outcome = run.outcome()
     context.remove(lease)
     try:
-        # The garbage collector may leave a ``with`` block on a thread that must not block, or that other leases need.
         if on_io_thread():
             lease.release_soon(outcome)
         else:
-            try:
-                lease.release(outcome)
-            except UsageError:
-                lease.release_soon(outcome)
+            lease.release(outcome)
     except CoordinationError as error:
         # The work is done, and the caller gets its result. The lease will expire.
         log.warning("release.unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)

@@ -65,8 +65,7 @@ class FencingGate:
                 f"resources_max={resources_max!r} resources is not valid", "give a whole number, at least 1"
             )
         self._resources_max = resources_max
-        # Reentrant: a signal handler or the garbage collector may use the gate while this thread does.
-        self._guard = threading.RLock()
+        self._guard = threading.Lock()
         self._resources: dict[str, _Resource] = {}
 
     def check(self, resource: str, token: int) -> None:

@@ -57,8 +57,7 @@ class MemorySink:
 
     def __init__(self, keep: int = KEEP) -> None:
         self._keep = _checked(keep)
-        # Reentrant: a signal handler may read, too.
-        self._guard = threading.RLock()
+        self._guard = threading.Lock()
         self._records: dict[str, RunRecord] = {}
 
     def write(self, records: Sequence[RunRecord]) -> None:

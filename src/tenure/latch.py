@@ -17,9 +17,9 @@ from tenure._elector_base import AnyCoordinator, SingleElector
 from tenure._history import History
 from tenure._thread_pool import run_in_pool
 from tenure.aio_latch import AsyncCallback, AsyncLeaderLatch, checked_callback, options_of_latch, refuse_started
-from tenure.cluster.client import AsyncLease, Lease, arguments, would_deadlock
+from tenure.cluster.client import AsyncLease, Lease, arguments, on_io_thread
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.env import process_id
+from tenure.cluster.platform.forks import this_process
 from tenure.listeners import ElectionListener
 from tenure.metrics import Metrics
 from tenure.options import ElectionOptions
@@ -81,7 +81,7 @@ class LeaderLatch(SingleElector):
         self._on_lost = _checked(on_lost, "on_lost")
         self._inner: AsyncLeaderLatch | None = None
         self._closed = False
-        self._process = process_id()
+        self._process: object = None
         # The thread of the running callback.
         self._calling = 0
 
@@ -113,8 +113,8 @@ class LeaderLatch(SingleElector):
             inner = inner.for_tenant(self.tenant)
         home = background()
         try:
-            self._inner = inner
-            # Another thread or a signal handler may have closed the latch meanwhile, and found nothing to close.
+            self._process, self._inner = this_process(), inner
+            # Another thread may have closed the latch meanwhile, and found nothing to close.
             refuse_started(self._closed)
             home.closers[self] = inner.close
             self._wait(inner.start(name))
@@ -178,6 +178,11 @@ class LeaderLatch(SingleElector):
         return ended[0].result() if ended else None
 
     @property
+    def started(self) -> bool:
+        """Whether ``start`` or ``run`` was called."""
+        return self._inner is not None
+
+    @property
     def lease(self) -> Lease | None:
         """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
         lease = None if self._inner is None else self._inner.lease
@@ -219,7 +224,7 @@ class LeaderLatch(SingleElector):
             return
         lease = inner._announced
         own = lease is not None and context.current_lease(lease.name) is lease.for_threads()
-        if own or threading.get_ident() == self._calling or would_deadlock(self._coordinator):
+        if own or threading.get_ident() == self._calling or on_io_thread():
             background().run(self._end(inner))
             return
         self._wait(self._end(inner))
@@ -241,11 +246,9 @@ class LeaderLatch(SingleElector):
         self.close()
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        if process_id() != self._process:
+        if this_process() is not self._process:
             work.close()
-            raise UsageError(
-                "this latch belongs to the parent process", "make one after the fork"
-            )
+            raise UsageError("this latch was started in the parent of this process", "start a latch after the fork")
         return background().wait(work)
 
     async def _call(self, callback: Callback | None, lease: AsyncLease) -> None:

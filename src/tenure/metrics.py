@@ -72,8 +72,7 @@ class MemoryMetrics:
     """
 
     def __init__(self) -> None:
-        # Reentrant: a signal handler may read, too.
-        self._guard = threading.RLock()
+        self._guard = threading.Lock()
         self._counts: dict[tuple[str, frozenset[tuple[str, str]]], int] = {}
         self._values: dict[tuple[str, frozenset[tuple[str, str]]], Observed] = {}
 

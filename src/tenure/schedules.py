@@ -24,7 +24,7 @@ from tenure._cancellation import find_holder
 from tenure._run import Run
 from tenure._schedule_times import AHEAD_MS, RETRY_MS, CatchUp, Plan, zone_of
 from tenure.aio_elector import AsyncLeaderElector
-from tenure.cluster.client import Record, arguments, would_deadlock
+from tenure.cluster.client import Record, arguments, on_io_thread
 from tenure.cluster.client.schedules import Control, Outcome, RunLog, at, control_key, log_key
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform import wall_clock
@@ -238,6 +238,14 @@ class Schedule(_ScheduleBase):
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._thread is not None
+
+    def _stop_new_runs(self) -> None:
+        self._closed.set()
+
     def start(self) -> None:
         """Start the schedule on a daemon thread, and return at once. Raises UsageError if it was started or closed before."""
         _refuse_started(self._thread is not None or self._closed.is_set())
@@ -251,7 +259,7 @@ class Schedule(_ScheduleBase):
         It does not wait if the function itself calls it, or on a thread that the function needs.
         """
         self._closed.set()
-        own = self._thread is threading.current_thread() or would_deadlock(self._elector._coordinator)
+        own = self._thread is threading.current_thread() or on_io_thread()
         if self._thread is not None and not own:
             self._thread.join()
 
@@ -337,6 +345,11 @@ class AsyncSchedule(_ScheduleBase):
         self._closing: asyncio.Event | None = None
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._task is not None
+
     def start(self) -> None:
         """Start the schedule in a task of the running loop, and return at once. Raises UsageError if it was started or closed
         before."""
@@ -347,11 +360,11 @@ class AsyncSchedule(_ScheduleBase):
 
     async def close(self) -> None:
         """Stop the schedule, and wait for a running function, unless the function itself calls this. Idempotent."""
-        self._begin_close()
+        self._stop_new_runs()
         if self._task is not None and context.current_lease(self._full_name) is None:
             await asyncio.wait({self._task})
 
-    def _begin_close(self) -> None:
+    def _stop_new_runs(self) -> None:
         if self._closing is None:
             self._closing = asyncio.Event()
         self._closing.set()
@@ -363,7 +376,7 @@ class AsyncSchedule(_ScheduleBase):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await.
-            self._begin_close()
+            self._stop_new_runs()
         else:
             await self.close()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from math import inf
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from tenure.cluster.client.election.candidates import ElectionResult, Strategy
 from tenure.cluster.client.values import WORKER_VERSION
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.env import boot_clock
+from tenure.cluster.platform.forks import PerProcess
 from tenure.cluster.protocol.limits import LEASE_MAX_MS
 from tenure.elector import LeaderElector
 from tenure.listeners import ElectionListener
@@ -39,8 +41,7 @@ class _Candidacies:
     """
 
     def __init__(self, wait_s: float) -> None:
-        # Reentrant: a signal handler may close the elector while its thread is in here.
-        self._lock = threading.RLock()
+        self._lock = threading.Lock()
         self._by_name: dict[str, Candidacy] = {}
         # In the order of their last use. Infinite: kept until the elector is closed.
         self._used_at: dict[str, float] = {}
@@ -112,20 +113,30 @@ class CandidateMixin(SingleElectorBase):
         shown: Any = {} if metadata is None else metadata
         if self.options.worker_version is not None and isinstance(shown, Mapping):
             shown = {**shown, WORKER_VERSION: self.options.worker_version}
-        self._candidate = CandidateInfo(self._coordinator.node_id if node_id is None else node_id, weight, rank, shown)
-        candidates.checked(self._candidate)
+        self._named = node_id is not None
+        self._info = CandidateInfo(self._coordinator.node_id if node_id is None else node_id, weight, rank, shown)
+        candidates.checked(self._info)
         arguments.lease_ms(ttl, "ttl")
         self.claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
         self._strategy = strategy
         self._ttl = ttl
         self._claim_timeout = claim_timeout
+        wait_s = arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000
         # Shared with the twins that ``for_tenant`` makes.
-        self._candidacies = _Candidacies(arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000)
+        self._each_candidacies = PerProcess(functools.partial(_Candidacies, wait_s))
+
+    @property
+    def _candidacies(self) -> _Candidacies:
+        return self._each_candidacies.get()
+
+    @property
+    def _candidate(self) -> CandidateInfo:
+        return replace(self._info, node_id=self.node_id)
 
     @property
     def node_id(self) -> str:
-        """The node id of this candidate."""
-        return self._candidate.node_id
+        """The node id of this candidate. By default each forked worker has its own."""
+        return self._info.node_id if self._named else self._coordinator.node_id
 
     def close(self) -> None:
         """Withdraw all candidacies, in the background. Idempotent.

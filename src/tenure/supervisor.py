@@ -102,7 +102,7 @@ class _SupervisorBase(Generic[W]):
         self._membership: context.AnyLease | None = None
 
     def _coordinator_is_open(self) -> bool:
-        return not self._coordinator.blocking._client.dispatcher.closing
+        return not self._coordinator.closed
 
     def _read_keys(self, record: Record | None) -> None:
         try:
@@ -161,6 +161,28 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
     >>> asyncio.run(main())
     ['acme', 'globex']
     """
+
+    _task: asyncio.Task[None] | None = None
+    _closing = False
+
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._task is not None
+
+    def start(self) -> None:
+        """Begin ``run`` in a task of the running loop. Raises UsageError if it was started before."""
+        check_async(self._work)
+        if self._task is not None:
+            raise UsageError("this supervisor was started before", "make another one")
+        self._task = asyncio.get_running_loop().create_task(self.run(), name=f"tenure {self._name}")
+
+    async def close(self) -> None:
+        """Cancel the task of ``start``, and wait until all work has ended and its names are released. Idempotent."""
+        if self._task is not None:
+            if not self._closing:
+                self._closing = self._task.cancel()
+            await asyncio.wait({self._task})
 
     async def run(self) -> None:
         """Serve the keys until the caller is cancelled or the coordinator closes. That cancels all work and releases its names."""
@@ -240,6 +262,11 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     """
 
     _thread: threading.Thread | None = None
+
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._thread is not None
 
     def start(self) -> None:
         """Begin to serve the keys, in the background. Raises UsageError if it was started before."""

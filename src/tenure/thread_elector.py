@@ -14,8 +14,9 @@ from tenure._elector_base import GroupElector, Opt, SingleElector
 from tenure._futures import ThreadFuture
 from tenure._run import Run
 from tenure._thread_pool import ThreadPool, run_in_pool
-from tenure.cluster.client import AsyncLease, Coordinator, arguments, would_deadlock
+from tenure.cluster.client import AsyncLease, arguments
 from tenure.cluster.errors import UsageError
+from tenure.cluster.platform.forks import PerProcess
 from tenure.context import under_blocking_lease
 from tenure.future_elector import BackgroundMixin
 from tenure.options import ElectionOptions, GroupElectionOptions
@@ -43,7 +44,11 @@ class ThreadMixin(BackgroundMixin[Opt]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._runs = _Runs()
+        self._each_runs = PerProcess(_Runs)
+
+    @property
+    def _runs(self) -> _Runs:
+        return self._each_runs.get()
 
     def run_if_leader(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -125,7 +130,8 @@ class ThreadMixin(BackgroundMixin[Opt]):
         runs = self._runs
         runs.closed = True
         live = list(runs.live)
-        background().stop_waiting(live)
+        if live:
+            background().stop_waiting(live)
         pending = concurrent.futures.wait(live, limit_s).not_done
         return runs.workers.close(0.0 if pending else limit_s) and not pending
 
@@ -133,9 +139,7 @@ class ThreadMixin(BackgroundMixin[Opt]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        # The garbage collector may leave the ``with`` block on a thread that the running actions need.
-        blocks = isinstance(self._coordinator, Coordinator) and would_deadlock(self._coordinator)
-        self.close(limit=0.0 if blocks else CLOSE_LIMIT_S)
+        self.close()
 
 
 class ThreadLeaderElector(SingleElector, ThreadMixin[ElectionOptions]):

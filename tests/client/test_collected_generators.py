@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 import pytest
 
-import tenure
-from tenure.cluster.client import Coordinator, results
+from tenure.cluster.client import Coordinator
 from tests.client.support import counts
 from tests.support import eventually
 
@@ -57,22 +55,6 @@ def on_io_thread(coordinator: Coordinator, work: Callable[[], object]) -> None:
 
     assert coordinator._client.dispatcher.post(run)
     assert done.wait(10)
-
-
-@pytest.mark.parametrize("take", [one, many])
-@pytest.mark.shows("rule 4")
-def test_a_generator_collected_on_the_io_thread_releases_its_lease(
-    coordinator: Coordinator, take: Callable[[Coordinator], Any]
-) -> None:
-    def steps() -> Generator[None, None, None]:
-        with take(coordinator):
-            yield
-
-    suspended = [steps()]
-    next(suspended[0])
-    assert list(coordinator.leases())
-    on_io_thread(coordinator, suspended.clear)
-    no_name_is_held(coordinator)
 
 
 @pytest.mark.parametrize("take", [one, many])
@@ -137,95 +119,3 @@ def test_a_closed_coroutine_releases_its_lease_without_awaiting(
                 run.close()
             assert isinstance(caught.value.__context__, ValueError)
     no_name_is_held(coordinator)
-
-
-@pytest.mark.parametrize("take", [one, many])
-@pytest.mark.shows("D5")
-def test_a_generator_collected_under_the_guard_of_the_leases_releases_its_lease(
-    coordinator: Coordinator, take: Callable[[Coordinator], Any]
-) -> None:
-    """The I/O thread needs the guard, so waiting for it here would never end."""
-
-    def steps() -> Generator[None, None, None]:
-        with take(coordinator):
-            yield
-
-    suspended = [steps()]
-    next(suspended[0])
-
-    def step() -> None:
-        with coordinator._client.held.guard:
-            suspended.clear()
-
-    thread = threading.Thread(target=step, daemon=True)
-    thread.start()
-    thread.join(10)
-    assert not thread.is_alive()
-    no_name_is_held(coordinator)
-
-
-@pytest.mark.parametrize("take", [one, many, lambda other: other], ids=["one", "many", "itself"])
-@pytest.mark.shows("I8")
-def test_a_generator_collected_on_another_io_thread_does_not_block_it(
-    coordinator: Coordinator, take: Callable[[Coordinator], Any]
-) -> None:
-    """The group of the one lease may not answer. The leases of the other coordinator must still be renewed."""
-    answers, left = threading.Event(), threading.Event()
-
-    def steps() -> Generator[None, None, None]:
-        with take(other):
-            yield
-
-    def drop() -> None:
-        suspended.clear()
-        left.set()
-
-    other = tenure.local()
-    suspended = [steps()]
-    next(suspended[0])
-    other._client.dispatcher.post(answers.wait, 20)
-    coordinator._client.dispatcher.post(drop)
-    try:
-        assert left.wait(3)
-    finally:
-        answers.set()
-    if take in (one, many):
-        no_name_is_held(other)
-        other.close()
-    eventually(lambda: other._client.dispatcher.stopped, 5, "it is closed")
-
-
-@pytest.mark.shows("D5")
-def test_a_collection_while_a_loop_gets_its_first_result_does_not_deadlock(
-    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The garbage collector may run at any allocation. Here it always runs while the loop gets its bridge."""
-    made = 0
-    within: list[BaseException] = []
-
-    class Bridge(results._Bridge):
-        def __init__(self) -> None:
-            nonlocal made
-            super().__init__()
-            made += 1
-            if made == 1:
-                # The same as the end of a ``with`` block, and more.
-                try:
-                    results.TaskWaiter()
-                except BaseException as error:
-                    within.append(error)
-
-    async def main() -> None:
-        monkeypatch.setattr(results, "_Bridge", Bridge)
-        first = results.TaskWaiter()
-        assert first._bridge is results.TaskWaiter()._bridge
-        lease = await coordinator.aio.acquire("a")
-        assert lease is not None
-        await lease.release()
-
-    thread = threading.Thread(target=asyncio.run, args=(main(),), daemon=True)
-    thread.start()
-    thread.join(20)
-    assert not thread.is_alive()
-    assert (made, within) == (2, [])
-    gc.collect()

@@ -6,7 +6,7 @@ import asyncio
 import signal
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 
 import pytest
 
@@ -60,17 +60,6 @@ def in_a_coroutine_whose_loop_is_closed(opened: Coordinator) -> None:
     run.close()
 
 
-def on_the_io_thread(opened: Coordinator) -> None:
-    def steps() -> Generator[None, None, None]:
-        with opened:
-            yield
-
-    suspended = [steps()]
-    next(suspended[0])
-    # The garbage collector could do the same.
-    opened._client.dispatcher.post(suspended.clear)
-
-
 def interrupted(opened: Coordinator) -> None:
     lease = opened.acquire("job")
     assert lease is not None
@@ -109,7 +98,6 @@ def interrupted(opened: Coordinator) -> None:
         without_a_loop,
         in_a_coroutine_that_is_closed,
         in_a_coroutine_whose_loop_is_closed,
-        on_the_io_thread,
         interrupted,
     ],
 )

@@ -35,7 +35,7 @@ def run(program: str, *, within_s: float = 10.0) -> tuple[int, str, str, float]:
 
 
 @pytest.mark.shows("D2")
-def test_a_forked_child_cannot_use_the_coordinator_and_does_no_harm() -> None:
+def test_forked_child_cannot_use_a_local_coordinator() -> None:
     status, out, err, _ = run(
         """
         coordinator = tenure.local()
@@ -43,7 +43,7 @@ def test_a_forked_child_cannot_use_the_coordinator_and_does_no_harm() -> None:
         pid = os.fork()
         if pid == 0:
             calls = (lambda: coordinator.acquire("x"), lambda: coordinator.state("job"), lease.release, lease.extend,
-                     coordinator.close, coordinator.__enter__, coordinator.leases)
+                     coordinator.__enter__, coordinator.leases)
             for call in calls:
                 try:
                     call()
@@ -67,7 +67,7 @@ def test_a_forked_child_cannot_use_the_coordinator_and_does_no_harm() -> None:
     )
     assert status == 0
     assert "Traceback" not in err
-    assert out.split("\n") == ["child True"] * 7 + [
+    assert out.split("\n") == ["child True"] * 6 + [
         "child True lost 0.0 True",
         "child not entered",
         "parent 7 held None True",

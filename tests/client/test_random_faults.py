@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tenure.cluster.client import AsyncLease, Coordinator
+from tenure.cluster.client.client import Client
 from tenure.cluster.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.cluster.protocol.codes import Op, Outcome
 from tenure.cluster.protocol.limits import CLOCK_DRIFT
@@ -127,7 +128,7 @@ async def weather_report(world: World, seed: int) -> Ledger:
     hosts = [world.host(f"c{n}") for n in range(CLIENTS)]
     for host in hosts:
         host.drift(1 + rng.uniform(-0.4, 0.4) * CLOCK_DRIFT)
-    clients = [Coordinator(world.cluster.connector(), env=host.env(), node_id=host.name) for host in hosts]
+    clients = [Coordinator(Client(world.cluster.connector(), env=host.env(), node_id=host.name)) for host in hosts]
     until = world.now + STORM_S
     workers = [contend(world, client, rng, ledger, until) for client in clients for _ in range(2)]
     await asyncio.gather(storm(world, hosts, rng, until), *workers)

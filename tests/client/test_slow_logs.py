@@ -107,7 +107,7 @@ def test_log_records_come_in_order_and_dropped_ones_are_counted(
     lines = [line for line in handler.said if line.startswith("line ")]
     assert lines == [f"line {number}" for number in range(100)]
 
-    monkeypatch.setattr(logs._thread, "_most", 5)
+    monkeypatch.setattr(logs._threads.get(), "_most", 5)
     handler.acquire()
     try:
         dispatcher.post(say, "more %d")

@@ -175,31 +175,11 @@ def test_a_step_that_waits_for_another_thread_times_out(coordinator: Coordinator
     assert not first.is_alive()
 
 
-def test_a_step_in_a_signal_handler_during_a_step_is_refused(coordinator: Coordinator) -> None:
-    refused: list[BaseException] = []
-
-    def handler(number: int, frame: object) -> None:
-        try:
-            watch.next(10)
-        except UsageError as error:
-            refused.append(error)
-        hold(coordinator, "job")
-
-    with coordinator.watch() as watch:
-        before = signal.signal(signal.SIGALRM, handler)
-        try:
-            signal.setitimer(signal.ITIMER_REAL, 0.05)
-            assert kinds(watch, 2) == ["granted", "released"]
-        finally:
-            signal.signal(signal.SIGALRM, before)
-    assert len(refused) == 1
-
-
 def test_a_forked_child_is_refused(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     with coordinator.watch() as watch:
         hold(coordinator, "job")
         next(watch)
-        monkeypatch.setattr(coordinator._client.dispatcher, "forked", True)
+        monkeypatch.setattr(coordinator._client.dispatcher, "_process", object())
         # An event that is here already belongs to the parent.
         with pytest.raises(UsageError, match="fork"):
             next(watch)

@@ -5,14 +5,9 @@ Knows: alembic's command, SQL, processes. Must not know: how ``once`` works.
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import signal
-import subprocess
-import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -61,48 +56,11 @@ def application(environ, start_response):
 """
 
 
-def find_programs() -> Path:
-    """Where PostgreSQL's programs are."""
-    found = shutil.which("initdb")
-    directories = [Path(found).parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-    if not directories:
-        pytest.skip("PostgreSQL is not installed: initdb is neither on the PATH nor in /usr/lib/postgresql")
-    return directories[-1]
-
-
-@pytest.fixture(scope="module")
-def database() -> Iterator[str]:
-    """The address of a PostgreSQL server of this test."""
-    programs = find_programs()
-    # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
-    user = "nobody" if os.getuid() == 0 else None
-    with tempfile.TemporaryDirectory(prefix="postgres-") as home:
-        if user:
-            shutil.chown(home, user)
-        data = f"{home}/data"
-        initialize = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", data]
-        subprocess.run(initialize, user=user, cwd=home, stdout=subprocess.DEVNULL, check=True)
-        command = [f"{programs}/postgres", "-D", data, "-k", home, "-c", "listen_addresses=", "-c", "fsync=off"]
-        with subprocess.Popen(command, user=user, cwd=home, stderr=subprocess.DEVNULL) as server:
-            address = f"postgresql://shop@/postgres?host={home}"
-
-            def answers() -> bool:
-                with suppress(psycopg.OperationalError), psycopg.connect(address):
-                    return True
-                return False
-
-            try:
-                eventually(answers, 20.0, "PostgreSQL answers")
-                yield address
-            finally:
-                server.send_signal(signal.SIGINT)
-
-
 class Replicas:
     """Start as a container would: first the migration, then the application."""
 
-    def __init__(self, group: NodeGroup, database: str, directory: Path) -> None:
-        url = database.replace("postgresql:", "postgresql+psycopg:")
+    def __init__(self, group: NodeGroup, postgres: str, directory: Path) -> None:
+        url = postgres.replace("postgresql:", "postgresql+psycopg:")
         self.reader = Reader(directory, ports_of(group), DATABASE=url, GUNICORN_CMD_ARGS="--bind 127.0.0.1:0", HOME=str(directory))
         self.reader.save("alembic.ini", "[alembic]\nscript_location = migrations\n")
         self.reader.save("migrations/env.py", ENVIRONMENT)
@@ -119,11 +77,11 @@ class Replicas:
 
 
 @pytest.fixture
-def replicas(tenure_group: NodeGroup, database: str, tmp_path: Path) -> Iterator[Replicas]:
+def replicas(tenure_group: NodeGroup, postgres: str, tmp_path: Path) -> Iterator[Replicas]:
     tenure_group.start()
-    with psycopg.connect(database) as connection:
+    with psycopg.connect(postgres) as connection:
         connection.execute("DROP TABLE IF EXISTS orders, alembic_version")
-    made = Replicas(tenure_group, database, tmp_path)
+    made = Replicas(tenure_group, postgres, tmp_path)
     with made.reader:
         yield made
 
@@ -139,8 +97,8 @@ def test_three_replicas_start_together_and_alembic_runs_once(replicas: Replicas)
     assert replicas.calls() == 1
 
 
-def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes(replicas: Replicas, database: str) -> None:
-    with psycopg.connect(database) as connection:
+def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes(replicas: Replicas, postgres: str) -> None:
+    with psycopg.connect(postgres) as connection:
         connection.execute("SELECT pg_advisory_xact_lock(1)")
         first = replicas.start("schema-interrupted")
         eventually(lambda: replicas.calls() == 1, 20.0, "alembic runs")

@@ -12,6 +12,7 @@ import pytest
 from tenure.cluster.backup import decode, describe, new_group_state
 from tenure.cluster.client import Coordinator, IoThread
 from tenure.cluster.client.backup_download import fetch_backup
+from tenure.cluster.client.client import Client
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.platform.env import RealEnv
@@ -43,7 +44,7 @@ def with_node(role: str) -> tuple[Coordinator, LocalNode]:
         return LocalNode(io.env)
 
     node: LocalNode = io.run(make())
-    return Coordinator(LocalConnector(node), io=io, at_close=node.close, role=role), node
+    return Coordinator(Client(LocalConnector(node), io=io, at_close=node.close, role=role)), node
 
 
 @pytest.mark.parametrize("any_node", [False, True])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tenure.cluster.client import Coordinator, IoThread
+from tenure.cluster.client.client import Client
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.server.server import Server
 from tests.support import eventually
@@ -19,7 +20,7 @@ def test_a_lease_that_nobody_swept_is_free_by_the_stamp_that_a_batch_would_get(m
         return LocalNode(io.env)
 
     node = io.run(make())
-    with Coordinator(LocalConnector(node), io=io, at_close=node.close) as coordinator:
+    with Coordinator(Client(LocalConnector(node), io=io, at_close=node.close)) as coordinator:
         for name in ("job", "other"):
             assert coordinator.acquire(name, lease_time=1.5) is not None
         assert coordinator.acquire("job") is None, "it is held"

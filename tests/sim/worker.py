@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.client import Coordinator, TcpConnector
 from tenure.cluster.client.acquire import CONFIRM_LEAST_S, AcquireRequest
+from tenure.cluster.client.client import Client
 from tenure.cluster.client.lease_requests import AbandonRequest, ReleaseRequest
 from tenure.cluster.client.request import Request
 from tenure.cluster.client.values import Extended, NotHeld, Unknown
@@ -38,7 +39,7 @@ class Worker:
         self.host = host
         self.name = host.name
         self.rng = random.Random(host.rng.random())
-        self.coordinator = Coordinator(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name)
+        self.coordinator = Coordinator(Client(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name))
         self._held = self.coordinator._client.held
         self._asked: dict[Request, float] = {}
         self._granted_until: dict[int, float] = {}

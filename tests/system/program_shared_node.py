@@ -27,11 +27,7 @@ def main(socket_path: str, listen: str, data_dir: str, mode: str, peers: str = "
         # From 3.12 on Python warns of what this test is about.
         warnings.simplefilter("ignore", DeprecationWarning)
         if os.fork() == 0:
-            try:
-                coordinator.acquire("inherited")
-            except tenure.UsageError as error:
-                say("refused", "fork" in str(error))
-            take_seat(socket_path, listen, data_dir)
+            say("granted", coordinator.acquire("inherited") is not None)
             say("child", os.getpid())
             time.sleep(CHILD_LIVES_S)
             os._exit(0)

@@ -174,7 +174,7 @@ def test_what_an_ended_process_held_is_free_when_its_time_is_over(site: Site) ->
 def test_a_forked_child_keeps_nothing_that_would_keep_others_from_taking_over(site: Site) -> None:
     parent = site.start("fork")
     assert site.node() == parent.pid
-    assert site.said["refused"] == "True"
+    assert site.said["granted"] == "True"
     with site.seat() as coordinator:
         # Its child lives on, with copies of the lock, the sockets and our connection.
         parent.kill()

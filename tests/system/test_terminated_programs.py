@@ -1,112 +1,141 @@
-"""SIGTERM to programs that have no handler of their own: the next process leads at once, not when the lease has run out."""
+"""TERM: a program behaves as it does without tenure, and ``serve`` gives it an orderly end."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import signal
 import subprocess
 import sys
 import textwrap
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import tenure
 from tests.cli.support_cli import environ
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support_cluster import NodeGroup
 
-PROGRAMS = {
-    "latch": """
-        with tenure.connect(NODES) as coordinator, tenure.LeaderLatch(coordinator) as latch:
-            latch.start("job")
-            threading.Event().wait()
-        """,
-    "function": """
-        tenure.LeaderElector(tenure.connect(NODES)).run_if_leader("job", threading.Event().wait)
-        """,
-    "paused": """
-        latch = tenure.LeaderLatch(tenure.connect(NODES))
-        latch.start("job")
-        threading.Thread(target=threading.Event().wait, daemon=True).start()
-        signal.pause()
-        """,
+HEAD = "import asyncio, multiprocessing, signal, sys, threading, tenure\n"
+JOB = """
+    def job(_):
+        print("begun", flush=True)
+        sys.stdin.readline()
+        print("ended under", tenure.assert_leader().name, flush=True)
+
+    async def job_of_a_task(_):
+        await asyncio.to_thread(job, None)
+
+    coordinator = tenure.connect(sys.argv[1])
+    scheduled = lambda name: tenure.leader_scheduled(tenure.LeaderElector(coordinator), name, every=0.1)
+    """
+SERVED = {
+    "schedule": "tenure.serve(coordinator, scheduled('job')(job))",
+    "latch": "tenure.serve((tenure.LeaderLatch(coordinator, on_elected=job), 'job'))",
     "asyncio": """
-        async def main():
-            async with await tenure.aio.connect(NODES) as coordinator:
-                await tenure.aio.LeaderLatch(coordinator).run("job", asyncio.Event().wait)
-        asyncio.run(main())
+        schedule = tenure.leader_scheduled(tenure.aio.LeaderElector(coordinator), "job", every=0.1)(job_of_a_task)
+        asyncio.run(tenure.aio.serve(coordinator.aio, schedule))
         """,
-    "uvloop": """
-        import uvloop
-        async def main():
-            async with await tenure.aio.connect(NODES) as coordinator:
-                await tenure.aio.LeaderElector(coordinator).run_if_leader("job", asyncio.Event().wait)
-        uvloop.run(main())
-        """,
+    "blocking in asyncio": "asyncio.run(tenure.aio.serve(scheduled('job')(job)))",
 }
 
 
-def start(program: str, nodes: str) -> subprocess.Popen[bytes]:
-    head = f"import asyncio, signal, threading, tenure\nNODES = {nodes!r}\n"
-    return subprocess.Popen([sys.executable, "-c", head + textwrap.dedent(program)], env=environ())
+@contextlib.contextmanager
+def started(*parts: str, arguments: tuple[str, ...] = ()) -> Iterator[subprocess.Popen[str]]:
+    """Run a program until it has printed "begun"."""
+    command = [sys.executable, "-c", HEAD + "\n".join(map(textwrap.dedent, parts)), *arguments]
+    with subprocess.Popen(command, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "begun\n"
+            yield process
+        finally:
+            process.kill()
 
 
-@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_the_name_is_free_when_the_program_has_ended(program: str, tenure_coordinator: tenure.Coordinator, tenure_group: NodeGroup) -> None:
-    process = start(program, tenure_group.endpoints)
-    try:
-        eventually(lambda: tenure_coordinator.state("job").status == "held", 20.0, "it leads")
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(15) == 128 + signal.SIGTERM
-        assert tenure_coordinator.state("job").status == "free"
-    finally:
-        process.kill()
-        process.wait()
+def handles_term(process: subprocess.Popen[str]) -> bool:
+    with open(f"/proc/{process.pid}/status") as status:
+        caught = next(line for line in status if line.startswith("SigCgt:"))
+    return bool(int(caught.split()[1], 16) >> (signal.SIGTERM - 1) & 1)
 
 
-def test_a_program_that_does_not_end_is_killed_by_the_second_signal(tenure_group: NodeGroup) -> None:
-    stubborn = """
-        coordinator = tenure.connect(NODES)
-        threading.Thread(target=threading.Event().wait).start()
-        print("ready", flush=True)
-        signal.pause()
+@pytest.fixture(scope="module")
+def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
+    with NodeGroup(tmp_path_factory.mktemp("nodes"), size=1) as nodes:
+        yield nodes
+
+
+@pytest.mark.shows("J8")
+def test_opening_a_coordinator_installs_no_signal_handler(group: NodeGroup) -> None:
+    before = {number: signal.getsignal(number) for number in signal.Signals}
+    with tenure.connect(group.endpoints) as connected, tenure.local(), asyncio.run(tenure.aio.connect(group.endpoints)).blocking:
+        assert tenure.LeaderElector(connected).run_if_leader("handlers", lambda: 1) == 1
+        assert {number: signal.getsignal(number) for number in signal.Signals} == before
+
+
+@pytest.mark.shows("J8")
+def test_term_ends_a_program_that_waits_in_a_database_driver(group: NodeGroup, postgres: str) -> None:
+    program = """
+        import psycopg2
+        cursor = psycopg2.connect(sys.argv[2]).cursor()
+        with tenure.connect(sys.argv[1]).acquire("driver", auto_extend=True):
+            print("begun", flush=True)
+            cursor.execute("SELECT pg_sleep(25)")
         """
-    head = f"import signal, threading, tenure\nNODES = {tenure_group.endpoints!r}\n"
-    command = [sys.executable, "-c", head + textwrap.dedent(stubborn)]
-    with subprocess.Popen(command, env=environ(), stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        process.send_signal(signal.SIGTERM)
-        with pytest.raises(subprocess.TimeoutExpired):
-            process.wait(1)
-        process.send_signal(signal.SIGTERM)
+    psycopg2 = pytest.importorskip("psycopg2")
+    with started(program, arguments=(group.endpoints, postgres)) as process, contextlib.closing(psycopg2.connect(postgres)) as watcher:
+        watcher.autocommit, cursor = True, watcher.cursor()
+        eventually(lambda: cursor.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'") or cursor.fetchall())
+        process.terminate()
+        assert process.wait(5) == -signal.SIGTERM
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("served", SERVED.values(), ids=SERVED)
+def test_serve_lets_running_work_end_and_releases_its_lease(served: str, group: NodeGroup) -> None:
+    with tenure.connect(group.endpoints) as coordinator, started(JOB, served, arguments=(group.endpoints,)) as process:
+        process.terminate()
+        eventually(lambda: not handles_term(process), what="serve has begun to stop")
+        assert coordinator.state("job").status == "held"
+        assert process.communicate("go on\n", 20)[0] == "ended under job\n"
+        assert process.returncode == 0
+        assert coordinator.state("job").status == "free"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_second_term_ends_a_program_whose_work_hangs(group: NodeGroup) -> None:
+    with started(JOB, "tenure.serve(scheduled('hangs')(job))", arguments=(group.endpoints,)) as process:
+        process.send_signal(signal.SIGINT)
+        eventually(lambda: not handles_term(process), what="serve has begun to stop")
+        process.terminate()
         assert process.wait(10) == -signal.SIGTERM
 
 
-def test_a_handler_of_the_program_stays(tenure_group: NodeGroup) -> None:
+def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
     program = """
-        import signal
-        mine = lambda *_: None
-        signal.signal(signal.SIGTERM, mine)
-        with tenure.local():
-            assert signal.getsignal(signal.SIGTERM) is mine
+        def forks(_):
+            forking = multiprocessing.get_context("fork")
+            ready = forking.Event()
+            worker = forking.Process(target=lambda: (ready.set(), [threading.Event().wait(0.05) for _ in range(1000)]))
+            worker.start()
+            ready.wait()
+            worker.terminate()
+            worker.join(10)
+            print("begun" if worker.exitcode == -signal.SIGTERM else worker.kill(), flush=True)
+        tenure.serve(scheduled("forks")(forks))
         """
-    assert start(program, "").wait(20) == 0
+    with started(JOB, program, arguments=(group.endpoints,)) as process:
+        assert process.poll() is None
 
 
-def test_a_node_that_an_event_loop_joined_ends_cleanly() -> None:
-    program = """
-        async def main():
-            async with await tenure.aio.join(NODES, single=True, ephemeral=True):
-                await asyncio.Event().wait()
-        asyncio.run(main())
-        """
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    process = start(program, address)
-    try:
-        with tenure.connect(address, wait=False) as client:
-            eventually(lambda: client.status(timeout=20).leader, 20.0, "it serves")
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(15) == 128 + signal.SIGTERM
-    finally:
-        process.kill()
-        process.wait()
+def test_serve_refuses_what_it_cannot_run(tenure_local: tenure.Coordinator) -> None:
+    latch = tenure.LeaderLatch(tenure_local)
+    refused = {"cannot run function": lambda: 1, "which name": latch, "aio.serve": (tenure.aio.LeaderLatch(tenure_local), "job")}
+    for message, thing in refused.items():
+        with pytest.raises(tenure.UsageError, match=message):
+            tenure.serve((latch, "job"), thing)
+    with ThreadPoolExecutor(1) as pool, pytest.raises(tenure.UsageError, match="main thread"):
+        pool.submit(tenure.serve, (latch, "job")).result()
+    assert not latch.started

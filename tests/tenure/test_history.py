@@ -168,7 +168,7 @@ def test_a_feed_whose_thread_has_died_does_not_say_that_all_is_taken() -> None:
 
     feed: DeliveryQueue[int] = DeliveryQueue("history", die)
     feed.put(1)
-    eventually(lambda: not feed._thread.is_alive(), 10, "the thread has died")
+    eventually(lambda: not feed._feeds.get().thread.is_alive(), 10, "the thread has died")
     feed.put(2)
     assert not feed.mark().wait(0.01)
     assert not feed.close(0.01)
@@ -183,7 +183,7 @@ def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.
     for _ in range(QUEUED_MAX // 2 + 2 * BATCH_MAX):
         assert blocking(coordinator, kept, lambda: 5) == 5
     assert kept.dropped > 0
-    assert kept._queues[0]._queue.qsize() <= QUEUED_MAX
+    assert kept._queues[0]._feeds.get().entries.qsize() <= QUEUED_MAX
     assert not kept.flush(limit=0)
     assert not kept.close(limit=0.01)
     sink.go_on.set()
@@ -316,15 +316,12 @@ def test_bad_arguments_are_refused_at_once(tmp_path: Path) -> None:
     assert set(history.__all__) <= set(vars(history))
 
 
-def test_a_tenants_elector_records_stored_names_and_a_forked_child_nothing() -> None:
+def test_a_tenants_elector_records_stored_names() -> None:
     memory = MemorySink()
     coordinator: Any = FakeCoordinator()
     with History(memory) as kept:
         elector = tenure.LeaderElector(coordinator, ElectionOptions(), history=kept).for_tenant("acme")
         elector.run_if_leader("job", lambda: 5)
-        kept._queues[0]._process = -1
-        elector.run_if_leader("job", lambda: 5)
-        assert kept.dropped == 2
     assert [run.name for run in memory.runs()] == ["tenant:acme:job"]
 
 

@@ -39,7 +39,7 @@ LOOPS = frozenset(("JUMP_BACKWARD", "JUMP_ABSOLUTE"))
 
 
 class Interrupter:
-    """Raises KeyboardInterrupt before the ``at``-th instruction of some files.
+    """Raises ``error`` before the ``at``-th instruction of some files.
 
     Args:
         at: the number of the instruction, from 1.
@@ -47,8 +47,9 @@ class Interrupter:
         anywhere: count every instruction, not only those before which Python looks for signals.
     """
 
-    def __init__(self, at: int, sources: tuple[str, ...], *, anywhere: bool) -> None:
+    def __init__(self, at: int, sources: tuple[str, ...], *, anywhere: bool, error: type[BaseException]) -> None:
         self._left = at
+        self._error = error
         self._sources = sources
         self._anywhere = anywhere
         # By identity: a kept frame would keep the variables of its function.
@@ -66,7 +67,7 @@ class Interrupter:
             self._left -= 1
             if self._left == 0:
                 self.where = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno} {frame.f_code.co_name}"
-                raise KeyboardInterrupt
+                raise self._error
         return self
 
     def _may_interrupt(self, frame: FrameType) -> bool:
@@ -78,18 +79,21 @@ class Interrupter:
 
 
 def interrupted_at(
-    at: int, run: Callable[[], object], sources: tuple[str, ...] = (TENURE,), *, anywhere: bool = True
+    at: int, run: Callable[[], object], sources: tuple[str, ...] = (TENURE,), *, anywhere: bool = True,
+    error: type[BaseException] = KeyboardInterrupt,
 ) -> str:
     """Run with one interrupt. Returns where it came, or nothing if the run was over before."""
-    interrupter = Interrupter(at, sources, anywhere=anywhere)
+    interrupter = Interrupter(at, sources, anywhere=anywhere, error=error)
     before = sys.gettrace()
     # Python 3.12 traces instructions only if a frame asked for it before tracing began.
     sys._getframe().f_trace_opcodes = True
     sys.settrace(interrupter)
     try:
         run()
-    except KeyboardInterrupt:
+    except error:
         pass
+    else:
+        assert not interrupter.where or error is KeyboardInterrupt, f"the error was swallowed at {interrupter.where}"
     finally:
         sys.settrace(before)
     return interrupter.where
@@ -192,6 +196,32 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
             assert not coordinator._client.held.leases
             eventually(lambda: not coordinator._client.dispatcher.live, what=f"no request is left, point {at}, {where}")
             eventually(lambda: not any(each.renewing for each in coordinator._client.sessions.all()), what=f"no renewal, {where}")
+    assert at > 50
+
+
+class TimeLimitError(ValueError, TypeError, LookupError, RuntimeError):
+    """What a signal handler raises, as Celery's soft time limit does. It has the types that code likes to catch."""
+
+
+def with_records(coordinator: Any, calls: list[int]) -> None:
+    with coordinator.acquire("job", metadata={"a": 1}) or contextlib.nullcontext() as lease:
+        if lease is not None:
+            lease.extend()
+            coordinator.records.put("key", b"value", lease=lease)
+            coordinator.acquire("job")
+
+
+@pytest.mark.parametrize("run", [plainly, auto_extended, with_records])
+@pytest.mark.shows("J10")
+def test_error_of_a_signal_handler_reaches_the_caller(client: tenure.Coordinator, run: Callable[[Any, list[int]], None]) -> None:
+    for at in range(1, 2000):
+        sources = (TENURE, str(Path(CLIENT).parent))
+        if not interrupted_at(at, functools.partial(run, client, []), sources, anywhere=False, error=TimeLimitError):
+            break
+        # A lease of the test's own may be left: the error came before its ``with``.
+        for lease in list(client._client.held.leases.values()):
+            client._client.release(lease, Outcome.CANCELLED)
+        eventually(functools.partial(is_free, client))
     assert at > 50
 
 

@@ -325,21 +325,13 @@ def test_a_node_id_that_cannot_be_told_for_a_moment_ends_no_latch(monkeypatch: p
         eventually(lambda: latch.lease is not None and latch.lease.node_id == "me again", WITHIN_S)
 
 
-def _under_the_guard(coordinator: Any, work: Any) -> None:
-    with coordinator._client.held.guard:
-        work()
-
-
 @pytest.mark.parametrize(
     "where",
     [
         lambda coordinator, work: coordinator._client.dispatcher.post(work),
         lambda coordinator, work: background().call(work),
-        lambda coordinator, work: threading.Thread(
-            target=_under_the_guard, args=(coordinator, work), daemon=True
-        ).start(),
     ],
-    ids=["on the I/O thread", "on the loop in the background", "within a step of a lease"],
+    ids=["on the I/O thread", "on the loop in the background"],
 )
 @pytest.mark.shows("D5")
 def test_a_latch_that_is_collected_where_nobody_may_wait_ends_all_the_same(where: Any) -> None:

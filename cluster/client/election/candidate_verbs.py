@@ -32,7 +32,7 @@ class CandidateVerbs(Verbs):
     @property
     def node_id(self) -> str:
         """The node id that people see for leases and candidates of this coordinator, unless a call gives another."""
-        return self._client.node_id.decode("utf-8", "replace")
+        return self._clients.node_id
 
     def register_candidate(
         self,

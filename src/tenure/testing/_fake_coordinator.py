@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import ClassVar, Final
+from typing import Final
 from weakref import WeakSet
 
 from tenure.cluster.client import Coordinator, IoThread, arguments
+from tenure.cluster.client.client import Client
 from tenure.cluster.client.lease_requests import AbandonRequest
 from tenure.cluster.client.shutdown import Shutdown
 from tenure.cluster.embedded import LocalConnector, LocalNode
@@ -81,8 +82,6 @@ class FakeCoordinator(Coordinator):
     (1, True)
     """
 
-    _shutdown_type: ClassVar[type[Shutdown]] = _Shutdown
-
     def __init__(
         self,
         clock: ManualClock | None = None,
@@ -105,7 +104,8 @@ class FakeCoordinator(Coordinator):
             if isinstance(io.env, ManualEnv):
                 io.env.io = io
             node, self._door = io.run(_start(io.env))
-            super().__init__(self._door, timeout=timeout, node_id=node_id, io=io, at_close=node.close, role="admin")
+            client = Client(self._door, timeout=timeout, node_id=node_id, io=io, at_close=node.close, role="admin", shutdown=_Shutdown)
+            super().__init__(client)
         except BaseException:
             io.stop()
             raise

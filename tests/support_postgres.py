@@ -1,0 +1,53 @@
+"""The fixture ``postgres``: a real PostgreSQL server. ``conftest.py`` offers it to all tests."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support import eventually
+
+
+def find_programs() -> Path:
+    """Where PostgreSQL's programs are."""
+    found = shutil.which("initdb")
+    directories = [Path(found).parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    if not directories:
+        pytest.skip("PostgreSQL is not installed: initdb is neither on the PATH nor in /usr/lib/postgresql")
+    return directories[-1]
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[str]:
+    """The address of a PostgreSQL server of this module's tests."""
+    psycopg, programs = pytest.importorskip("psycopg"), find_programs()
+    # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
+    user = "nobody" if os.getuid() == 0 else None
+    with tempfile.TemporaryDirectory(prefix="postgres-") as home:
+        if user:
+            shutil.chown(home, user)
+        data = f"{home}/data"
+        initialize = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", data]
+        subprocess.run(initialize, user=user, cwd=home, stdout=subprocess.DEVNULL, check=True)
+        command = [f"{programs}/postgres", "-D", data, "-k", home, "-c", "listen_addresses=", "-c", "fsync=off"]
+        with subprocess.Popen(command, user=user, cwd=home, stderr=subprocess.DEVNULL) as server:
+            address = f"postgresql://shop@/postgres?host={home}"
+
+            def answers() -> bool:
+                with suppress(psycopg.OperationalError), psycopg.connect(address):
+                    return True
+                return False
+
+            try:
+                eventually(answers, 20.0, "PostgreSQL answers")
+                yield address
+            finally:
+                server.send_signal(signal.SIGINT)
