@@ -185,6 +185,7 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.
     """
+    watches = can_meet()
     env = RealEnv(asyncio.get_running_loop())
     node = await Node.start(env, config, lambda why: stop.set())
     # It reports processes of this machine that die. Until then it has no connection.
@@ -197,7 +198,7 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
         stopping = asyncio.ensure_future(stop.wait())
         await asyncio.wait({waiting, stopping}, return_when=asyncio.FIRST_COMPLETED)
         if waiting.done() and not waiting.cancelled() and waiting.exception() is None and not stop.is_set():
-            if can_meet():
+            if watches:
                 witness.linked(node.server.table.cluster_id)
             ready()
         await stopping

@@ -134,7 +134,7 @@ class Node:
         self.others = tuple(peer for peer in config.peers if peer != self.address)
         self.server = Server(env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s)
         self.server.on_cluster_id = self._learn_cluster_id
-        self.server.surroundings = {**machine.describe(), "tls": tls is not None}
+        self.server.surroundings = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
         self.net = NodeNetwork(
             env,
             node_id=self.address,

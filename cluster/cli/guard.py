@@ -18,7 +18,8 @@ The guard writes these lines to the status pipe:
 - ``started PID``, or ``failed ERRNO``, or ``late``: the deadline came before the command could start, and nothing ran
 - ``ending WHY``
 - ``survived PID``: this process cannot be killed, because it belongs to another user or waits for a disk
-- ``exited CODE``: nothing of the session runs any more; or ``outlived CODE``: something does, and the deadline has come
+- ``exited CODE``: nothing of the session runs any more; or ``outlived CODE``: something does, and the deadline has come.
+  Or a signal has ended the command, and a process of another session is left
 
 The guard never waits for stderr, whose reader may have stopped.
 """
@@ -260,6 +261,8 @@ class Guard:
             begun = clock()
             self._reap()
             if self.code is not None and not self._anything_runs():
+                # ``su -c`` runs its command in another session, and leaves it behind when it is killed.
+                self.outlived = self.code > 128 and self._has_children()
                 return self.code
             now = clock()
             if self.code is not None and self.ending_at is None:
@@ -359,6 +362,14 @@ class Guard:
             # A process that has just ended may still be a zombie. Collect it.
             self._reap()
         return found
+
+    def _has_children(self) -> bool:
+        """Whether a child is left after a moment for those that are just ending."""
+        until = clock() + _SAY_PATIENCE_S
+        while self._adopts and not self._childless and clock() < until:
+            time.sleep(0.005)
+            self._reap()
+        return self._adopts and not self._childless
 
     def _reap(self) -> None:
         while True:

@@ -267,7 +267,7 @@ async def _attend(command: GuardedCommand, lease: AsyncLease, signals: asyncio.Q
                     _survived(lease.name, words[1], lost)
                 if words[0] == "outlived":
                     raise CoordinationError(
-                        "what the command has started cannot be killed, and may still run",
+                        "what the command has started may still run",
                         f"{lease.name!r} becomes free when its lease runs out",
                     )
                 if words[0] == "exited":

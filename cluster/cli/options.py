@@ -13,14 +13,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from tenure.cluster.errors import UsageError
+from tenure.cluster.platform.switches import switch_is_on
 
 if TYPE_CHECKING:
     from tenure.cluster.client import AsyncCoordinator, Coordinator
     from tenure.cluster.net.secrets import Secrets
     from tenure.cluster.net.tls import Tls
-
-_TRUE = frozenset({"1", "true", "yes", "on"})
-_FALSE = frozenset({"0", "false", "no", "off"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +97,7 @@ class Parser(argparse.ArgumentParser):
                 value = given if option.read is None else _read(option, given, option.flag)
             elif text := environ.get(option.variable, "").strip():
                 # Files of variables may have Windows line ends. An empty variable does not count: unit files reset one like that.
-                value = _read(option, text, option.variable)
+                value = _read(option, text, option.variable) if option.read else switch_is_on(option.variable, environ=environ)
             elif option.required:
                 raise UsageError(
                     f"{option.flag} is missing",
@@ -122,10 +120,11 @@ class Action(NamedTuple):
 
 
 def _read(option: Option, text: str, source: str) -> Any:
+    assert option.read is not None
     try:
         if option.choices and text not in option.choices:
             raise ValueError(f"it must be {' or '.join(option.choices)}")
-        return switch(text) if option.read is None else option.read(text)
+        return option.read(text)
     except UsageError as error:
         raise UsageError(f"{source}: {error.detail}", error.hint) from None
     except ValueError as error:
@@ -133,16 +132,6 @@ def _read(option: Option, text: str, source: str) -> Any:
 
 
 # Readers: each converts one text, and raises UsageError or ValueError.
-
-
-def switch(text: str) -> bool:
-    """Read a switch from the environment."""
-    lowered = text.strip().lower()
-    if lowered in _TRUE:
-        return True
-    if lowered in _FALSE:
-        return False
-    raise ValueError("it must be 1 or 0")
 
 
 def seconds(least: float = 0.0, most: float = math.inf) -> Callable[[str], float]:

@@ -141,7 +141,7 @@ class Record:
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The raft group as one node sees it. ``cluster_time`` is in seconds. ``members`` are as the node describes them. ``grants_in``:
-    seconds until the group grants leases again after a restore.
+    seconds until the group grants leases again after a restore. ``ephemeral``: this node keeps nothing on disk.
     """
 
     cluster_id: str
@@ -155,6 +155,7 @@ class ClusterStatus:
     applied_index: int
     cluster_time: float
     grants_in: float = 0.0
+    ephemeral: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,6 +283,7 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
         applied_index=int(fields.get("applied_index", 0)),
         cluster_time=int(fields.get("cluster_time_ms", 0)) / 1000,
         grants_in=int(fields.get("grants_in_ms", 0)) / 1000,
+        ephemeral=bool(fields.get("ephemeral", False)),
     )
 
 

@@ -81,6 +81,7 @@ class Witness(LinkListener):
         self._dispatcher = dispatcher
         self._own_ids: list[bytes] = []
         self._cluster_id = b""
+        self._forming_s = FORMING_S
         self._neighbours: Neighbours | None = None
 
     def register(self, own_id: bytes) -> None:
@@ -91,7 +92,8 @@ class Witness(LinkListener):
 
     def linked(self, cluster_id: bytes) -> None:
         if not cluster_id and not self._cluster_id and self._dispatcher.link.leading:
-            self._dispatcher.call_later(FORMING_S, self._ask)
+            self._dispatcher.call_later(self._forming_s, self._ask)
+            self._forming_s = min(2 * self._forming_s, ANSWER_S)
         if not cluster_id or cluster_id == self._cluster_id or self._dispatcher.stopped:
             return
         self.stopped()

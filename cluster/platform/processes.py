@@ -5,6 +5,9 @@ Processes meet at a Unix socket, which tells each of them the other's process id
 To find what a dead process has left behind, every process marks itself before it counts on this. All that it starts inherits the mark,
 whatever its environment and open files are, and whoever becomes its parent. The mark is a number in a limit that has no effect: how long
 a real-time thread may run, which is over 36,000 years with any mark. A mark begins with that of the process that started this one.
+
+A process can lose the mark: ``su`` resets all limits. But it cannot hide its age, and the kernel gives an orphan to one of its ancestors.
+So a younger child of the dead process's ancestors counts as left behind, unless its own mark shows another origin.
 """
 
 from __future__ import annotations
@@ -18,15 +21,16 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from tenure.cluster._socket import open_process
 from tenure.cluster.platform.files import release_after_fork
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.switches import switch_is_on
 
 logger = logging.getLogger(__name__)
 
-# An environment variable. Set it to 0, and this process takes no part.
+# An environment variable. Switch it off, and this process takes no part.
 SWITCH: Final = "TENURE_WITNESS"
 _LIMIT: Final = getattr(resource, "RLIMIT_RTTIME", -1)
 _ROW: Final = b"Max realtime timeout"
@@ -40,7 +44,9 @@ _BACKLOG: Final = 1024
 _DYING_S: Final = 1.0
 _RETRY_S: Final = 0.05
 _RETRY_MAX_S: Final = 60.0
-_LOOK_EVERY_S: Final = 0.05
+_LOOK_GROWTH: Final = 1.25
+# Each neighbour costs two descriptors. Together they get a quarter of what this process may open.
+_DESCRIPTORS_PER_NEIGHBOUR: Final = 8
 _LOOKS_MAX: Final = 1000
 
 _mark_of_process: dict[int, int] = {}
@@ -73,47 +79,86 @@ def _set_mark() -> int:
     return 0  # A child may be older than the mark.
 
 
-def left_running(mark: int) -> list[int]:
-    """Return the running processes that have this mark, or began with it. Raises OSError if this process cannot see all."""
+class Origin(NamedTuple):
+    """Where a process came from.
+
+    Attributes:
+        started: in ticks since the machine's start.
+        ancestors: the processes that may adopt its orphans.
+    """
+
+    started: int
+    ancestors: frozenset[int]
+
+
+def origin_of(process: int) -> Origin:
+    """Raises OSError if the process has ended, or this one cannot see its ancestors."""
+    parent, started = _parent_and_start(process)
+    ancestors = {0, 1}
+    while parent not in ancestors:
+        ancestors.add(parent)
+        parent, _ = _parent_and_start(parent)
+    return Origin(started, frozenset(ancestors - {0}))
+
+
+def _parent_and_start(process: int) -> tuple[int, int]:
+    file = os.open(f"/proc/{process}/stat", os.O_RDONLY)
+    try:
+        # The program's name is in brackets, and may contain any characters.
+        fields = os.read(file, 4096).rpartition(b")")[2].split(maxsplit=20)
+    finally:
+        os.close(file)
+    return int(fields[1]), int(fields[19])
+
+
+def left_running(mark: int, origin: Origin) -> int | None:
+    """Return a running process that the one with this mark may have started. Raises OSError if this process cannot see all."""
     with open("/proc/self/mounts", "rb") as file, open("/proc/self/limits", "rb") as limits:
         shown = not any(b"hidepid=" in line for line in file if line.split()[1] == b"/proc") and _ROW in limits.read()
     if not shown or os.readlink("/proc/self") != str(os.getpid()):
         raise PermissionError("/proc does not show the limits of all processes")
-    part = next(part for part in reversed(_PARTS) if mark >> part & ((1 << _PART_BITS) - 1))
-    seen: set[str] = set()
+    cleared = {0, *origin.ancestors}
     for _ in range(_LOOKS_MAX):
-        # A process may fork and end before its mark is read, and its child may do the same. So look until nobody is new.
-        new = {entry for entry in os.listdir("/proc") if entry.isdecimal()} - seen
-        if not new:
-            return []
-        found = [process for process in map(int, new) if _mark_of(process) >> part == mark >> part and not _has_ended(process)]
-        if found:
-            return found
-        seen |= new
+        # A process may fork and end before it is read, and its child may do the same. So look until all are cleared.
+        unknown = {int(entry) for entry in os.listdir("/proc") if entry.isdecimal()} - cleared
+        if not unknown:
+            return None
+        for process in sorted(unknown):
+            try:
+                parent, started = _parent_and_start(process)
+                young = started >= origin.started
+                if young and _may_descend(process, mark, adopted=parent in origin.ancestors) and not _has_ended(process):
+                    return process
+                # A parent that is not cleared yet may end, and leave this process as an orphan.
+                if not young or parent in cleared:
+                    cleared.add(process)
+            except (FileNotFoundError, ProcessLookupError):
+                cleared.add(process)
     raise TimeoutError("new processes come too fast")
+
+
+def _may_descend(process: int, mark: int, *, adopted: bool) -> bool:
+    part = next(part for part in reversed(_PARTS) if mark >> part & ((1 << _PART_BITS) - 1))
+    found = _mark_of(process)
+    if found >> part == mark >> part:
+        return True
+    # A program that ``su`` has started may have marked itself anew. So the mark of another user proves nothing.
+    return adopted and (found >> 60 != 1 or os.stat(f"/proc/{process}").st_uid != os.geteuid())
 
 
 def _mark_of(process: int) -> int:
     try:
         return resource.prlimit(process, _LIMIT)[0]
-    except ProcessLookupError:
-        return 0
     except PermissionError:
         # Of another user. This way takes ten times as long.
-        try:
-            with open(f"/proc/{process}/limits", "rb") as file:
-                value = file.read().partition(_ROW)[2].split(maxsplit=1)[:1]
-        except (FileNotFoundError, ProcessLookupError):
-            return 0
+        with open(f"/proc/{process}/limits", "rb") as file:
+            value = file.read().partition(_ROW)[2].split(maxsplit=1)[:1]
         return int(value[0]) if value and value[0].isdigit() else 0
 
 
 def _has_ended(process: int) -> bool:
     """Whether the process has ended, even if its parent has not taken notice yet."""
-    try:
-        life = open_process(process)
-    except ProcessLookupError:
-        return True
+    life = open_process(process)
     try:
         # Not ``select``, which refuses descriptors from 1,024 on.
         poller = select.poll()
@@ -129,9 +174,11 @@ class Neighbour:
     Attributes:
         clients: the ids that it wants to be known by when it dies.
         mark: its mark.
+        welcomed: it has accepted the connection.
 
     Raises:
         PermissionError: it belongs to another user, who could claim the leases of this one's processes.
+        OSError: it has ended already.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -142,10 +189,12 @@ class Neighbour:
             raise PermissionError(f"process {self.process} belongs to user {user}")
         self.clients: dict[bytes, None] = {}
         self.mark = 0
+        self.origin = origin_of(self.process)
+        self.welcomed = self.process == os.getpid()
 
 
 class Neighbours:
-    """The processes of one user on this machine that meet at one place: a Unix socket without a file.
+    """The processes of one user and container that meet at one place: a Unix socket without a file.
 
     The first one that comes listens there, and sees the end of all others. They see its end, and one of them takes its place.
 
@@ -157,12 +206,11 @@ class Neighbours:
     def __init__(self, env: Env, place: str, died: Callable[[list[bytes]], object]) -> None:
         self._env = env
         self._loop = asyncio.get_running_loop()
-        self._place = f"\0{place}-{os.geteuid()}"
+        self._place = place
         self._died = died
         self._clients: dict[bytes, None] = {}
         self._listener: socket.socket | None = None
         self._known: dict[Neighbour, int] = {}
-        self._awaited: set[int] = set()
         self._closed = False
         self._pause_s = _RETRY_S
         self._meet()
@@ -172,10 +220,6 @@ class Neighbours:
         self._stop_listening()
         for neighbour in list(self._known):
             self._forget(neighbour)
-        for life in self._awaited:
-            self._loop.remove_reader(life)
-            os.close(life)
-        self._awaited.clear()
 
     def register(self, client_id: bytes) -> None:
         """When this process has died, let the others call ``died`` with this id."""
@@ -200,25 +244,28 @@ class Neighbours:
             return
         one = None
         try:
+            address = "\0" + socket_name(self._place)
             one = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
             release_after_fork(one)
             try:
-                one.connect(self._place)
+                one.connect(address)
             except ConnectionRefusedError:
-                one.bind(self._place)
+                one.bind(address)
                 one.listen(_BACKLOG)
                 self._listener = one
                 self._loop.add_reader(one.fileno(), self._accept)
             else:
                 self._know(one)
-            self._pause_s = _RETRY_S
         except OSError as error:
             # Another process was faster, or has too much to do. Or the system does not allow it.
             logger.debug("witness.alone reason=%s", error)
             if one is not None:
                 one.close()
-            self._env.call_later(self._pause_s, self._meet)
-            self._pause_s = min(2 * self._pause_s, _RETRY_MAX_S)
+            self._meet_later()
+
+    def _meet_later(self) -> None:
+        self._env.call_later(self._pause_s, self._meet)
+        self._pause_s = min(2 * self._pause_s, _RETRY_MAX_S)
 
     def _accept(self) -> None:
         assert self._listener is not None
@@ -229,7 +276,7 @@ class Neighbours:
         except OSError as error:
             logger.warning("witness.stopped reason=%s", error)
             self._stop_listening()
-            self._env.call_later(_DYING_S, self._meet)
+            self._meet_later()
             return
         one.setblocking(False)
         release_after_fork(one)
@@ -246,15 +293,11 @@ class Neighbours:
             self._listener = None
 
     def _know(self, connection: socket.socket) -> None:
-        """Raises OSError if the other side belongs to another user or container."""
+        """Raises OSError if the other side belongs to another user or has ended, or if this process knows too many."""
+        if len(self._known) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_NEIGHBOUR:
+            raise ConnectionRefusedError(f"this process watches {len(self._known)} others already")
         neighbour = Neighbour(connection)
-        try:
-            # Process 0 stands for one that this process cannot see, as in another container.
-            life = open_process(neighbour.process)
-        except ProcessLookupError:
-            # It has ended already. What it had sent is still there.
-            self._ended(neighbour)
-            return
+        life = open_process(neighbour.process)
         self._known[neighbour] = life
         self._loop.add_reader(life, self._ended, neighbour)
         self._loop.add_reader(connection.fileno(), self._read, neighbour)
@@ -273,6 +316,7 @@ class Neighbours:
             if len(data) != _MESSAGE.size:
                 self._hung_up(neighbour)
                 return
+            neighbour.welcomed, self._pause_s = True, _RETRY_S
             client_id, mark = _MESSAGE.unpack(data)
             if not mark:
                 neighbour.clients.pop(client_id, None)
@@ -284,11 +328,14 @@ class Neighbours:
                 self.register(client_id)
 
     def _hung_up(self, neighbour: Neighbour) -> None:
-        """It is dying, or it has closed its client and goes on."""
+        """It is dying, or it has closed its client and goes on, or it has refused this process."""
         self._loop.remove_reader(neighbour.connection.fileno())
         neighbour.connection.close()
         self._env.call_later(_DYING_S, self._forget, neighbour)
-        self._meet()
+        if neighbour.welcomed:
+            self._meet()
+        elif self._listener is None:
+            self._meet_later()
 
     def _forget(self, neighbour: Neighbour) -> None:
         life = self._known.pop(neighbour, None)
@@ -310,43 +357,34 @@ class Neighbours:
         self._read(neighbour)
         self._forget(neighbour)
         if neighbour.clients:
-            self._look_for_others(neighbour)
+            self._look_for_others(neighbour, _RETRY_S)
 
-    def _look_for_others(self, neighbour: Neighbour) -> None:
-        """Report the end of a process if nothing runs that it has started. Otherwise wait for the end of that, and look again."""
+    def _look_for_others(self, neighbour: Neighbour, pause_s: float) -> None:
+        """Report the end of a process if nothing runs that it may have started. Otherwise look again, for about five minutes."""
         if self._closed:
             return
-        found: list[int] = []
+        found: list[int | None] = []
 
         def looked(error: BaseException | None) -> None:
+            if self._closed:
+                return
             if error is not None:
                 logger.warning("witness.blind process=%d reason=%s", neighbour.process, error)
-            elif found:
-                self._await(found[0], neighbour)
-            elif not self._closed:
+            elif found[0] is None:
                 self._died(list(neighbour.clients))
+            elif pause_s < _RETRY_MAX_S:
+                if pause_s == _RETRY_S:
+                    logger.info("witness.waiting process=%d running=%d", neighbour.process, found[0])
+                self._env.call_later(pause_s, self._look_for_others, neighbour, pause_s * _LOOK_GROWTH)
 
-        self._env.on_work_thread(lambda: found.extend(left_running(neighbour.mark)), looked)
+        self._env.on_work_thread(lambda: found.append(left_running(neighbour.mark, neighbour.origin)), looked)
 
-    def _await(self, process: int, neighbour: Neighbour) -> None:
-        if self._closed:
-            return
-        try:
-            life = open_process(process)
-        except OSError:
-            self._env.call_later(_LOOK_EVERY_S, self._look_for_others, neighbour)
-            return
 
-        def ended() -> None:
-            self._loop.remove_reader(life)
-            self._awaited.discard(life)
-            os.close(life)
-            self._env.call_later(_LOOK_EVERY_S, self._look_for_others, neighbour)
-
-        self._awaited.add(life)
-        self._loop.add_reader(life, ended)
+def socket_name(place: str) -> str:
+    """Containers with the host's network share the names of sockets, but cannot see each other's processes."""
+    return f"{place}-{os.geteuid()}-{os.stat('/proc/self/ns/pid').st_ino}"
 
 
 def can_meet() -> bool:
-    """Whether this system lets processes see each other's end, and nobody has switched that off."""
-    return sys.platform == "linux" and os.environ.get(SWITCH) != "0"
+    """Whether this system lets processes see each other's end, and nobody has switched that off. Raises UsageError for a bad switch."""
+    return switch_is_on(SWITCH, default=True) and sys.platform == "linux"

@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 # The pause after an immediate error. An outage is no such error: the latch goes on waiting.
 PAUSE_S: Final = 1.0
+PAUSE_MAX_S: Final = 8.0
 WAIT_S: Final = arguments.WAIT_MAX_MS / 1000
 
 AsyncCallback = Callable[[AsyncLease], object]
@@ -237,6 +238,7 @@ class AsyncLeaderLatch(AsyncSingleElector):
                 news.set_result(None)
 
     async def _take_part(self, stored: str, closed: asyncio.Future[None]) -> None:
+        pause_s = PAUSE_S
         try:
             while not self._closing:
                 run: Run[None] = Run(stored, self._observers)
@@ -251,10 +253,12 @@ class AsyncLeaderLatch(AsyncSingleElector):
                     run.unanswered(error)
                     known = isinstance(error, CoordinationError)
                     log.warning(
-                        "latch.retry name=%s in_s=%g error=%s", stored, PAUSE_S, error, exc_info=None if known else error
+                        "latch.retry name=%s in_s=%g error=%s", stored, pause_s, error, exc_info=None if known else error
                     )
-                    await asyncio.wait({closed}, timeout=PAUSE_S)
+                    await asyncio.wait({closed}, timeout=pause_s)
+                    pause_s = min(2 * pause_s, PAUSE_MAX_S)
                     continue
+                pause_s = PAUSE_S
                 if lease is not None:
                     await self._hold(run, lease, closed)
         except Exception:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tenure.cluster.cli import revoke
-from tenure.cluster.cli.options import Option, Parser, addresses, count, read_secrets, seconds, switch
+from tenure.cluster.cli.options import Option, Parser, addresses, count, read_secrets, seconds
 from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
 from tests.cli.support_cli import environ
@@ -126,11 +126,6 @@ def test_a_secret_file_that_is_too_long_is_refused_and_never_cut(tmp_path: Path)
     path.write_bytes(path.read_bytes() + b"a" * SECRETS_FILE_MAX_BYTES)
     with pytest.raises(UsageError, match="has more than"):
         read_secrets(str(path))
-
-
-def test_switch_refuses_anything_else() -> None:
-    with pytest.raises(ValueError, match="1 or 0"):
-        switch("2")
 
 
 @pytest.mark.shows("H6")

@@ -27,17 +27,17 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems l
 
 FAMILY = """
 import os, subprocess, sys
-from tenure.cluster.platform.processes import left_running, own_mark
+from tenure.cluster.platform.processes import left_running, origin_of, own_mark
 mark = own_mark()
 def start(code):
     return subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 child = start("from tenure.cluster.platform.processes import own_mark; print(own_mark(), flush=True); input()")
 childs = int(child.stdout.readline())
-assert sorted(left_running(mark)) == sorted([os.getpid(), child.pid])
-assert left_running(childs) == [child.pid], "its parent is not its child"
+origin = origin_of(child.pid)
+assert left_running(childs, origin) == child.pid, "its parent is not its child"
 child.communicate("")
-assert left_running(childs) == []
-assert left_running(mark) == [os.getpid()]
+assert left_running(childs, origin) is None
+assert left_running(mark, origin_of(os.getpid())) == os.getpid()
 """
 LATE = """
 import subprocess
@@ -47,17 +47,17 @@ assert own_mark() == 0
 child.kill()
 """
 ALONE = """
-import subprocess, tenure
+import resource, subprocess, tenure
 coordinator = tenure.connect("127.0.0.1:1", wait=False)
 child = subprocess.Popen(["sleep", "60"])
-from tenure.cluster.platform.processes import left_running, own_mark
+from tenure.cluster.platform.processes import own_mark
 try:
-    assert child.pid in left_running(own_mark()), "started before any other process came"
+    assert resource.prlimit(child.pid, resource.RLIMIT_RTTIME)[0] == own_mark() != 0, "started before any other process came"
 finally:
     child.kill()
 """
 LIAR = """
-import socket, sys
+import select, socket, sys
 from tenure.cluster.platform.processes import _MESSAGE, own_mark
 from tests.unprivileged import become_anybody
 cluster, client, user = sys.argv[1:]
@@ -71,26 +71,64 @@ for connection, place in zip(met, places):
     connection.connect("\\0" + place)
     try:
         connection.send(claim)
+        select.select([connection], [], [], 10)
     except OSError:
         pass
 print(len(met))
 """
 RUNNING_AWAY = """
-import os, select, time
-from tenure.cluster.platform.processes import left_running, own_mark
+import os, resource, select, sys, time
+from tenure.cluster.platform.processes import left_running, origin_of, own_mark
 stop, going_on = os.pipe()
 answer, question = os.pipe()
-if not os.fork():
+if not (first := os.fork()):
     os.close(going_on)
     os.write(question, str(own_mark()).encode())
+    if sys.argv[1:]:
+        resource.setrlimit(resource.RLIMIT_RTTIME, (-1, -1))
     while not select.select([stop], [], [], 0.001)[0]:
         if os.fork():
             os._exit(0)
     os._exit(0)
 mark = int(os.read(answer, 100))
+origin = origin_of(first)
 until = time.monotonic() + 1
 while time.monotonic() < until:
-    assert left_running(mark), "each process starts the next one and ends"
+    assert left_running(mark, origin), "each process starts the next one and ends"
+"""
+REFUSING = """
+import socket, sys, time
+listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+listener.bind("\\0" + sys.argv[1])
+listener.listen()
+print(flush=True)
+listener.accept()[0].close()
+began = time.monotonic()
+for _ in range(4):
+    listener.accept()[0].close()
+print(time.monotonic() - began)
+"""
+CROWDED = """
+import asyncio, os, resource, subprocess, sys
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.platform.processes import Neighbours, socket_name
+CROWD = '''
+import socket, sys
+crowd = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(100)]
+for one in crowd:
+    one.connect(chr(0) + sys.argv[1])
+crowd[-1].recv(1)
+print(flush=True)
+sys.stdin.read()
+'''
+async def main():
+    place = f"tenure-crowd-{os.getpid()}"
+    Neighbours(RealEnv(asyncio.get_running_loop()), place, print)
+    with subprocess.Popen([sys.executable, "-c", CROWD, socket_name(place)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as crowd:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
+        await asyncio.to_thread(crowd.stdout.readline)
+        assert len(os.listdir("/proc/self/fd")) < 64
+asyncio.run(main())
 """
 NEWCOMER = """
 import socket, sys
@@ -111,6 +149,47 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as met:
 )
 def test_a_mark_is_carried_by_all_that_a_process_starts(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], env=environ(), check=True, timeout=60)
+
+
+@pytest.mark.shows("J4")
+def test_processes_that_lost_the_mark_cannot_run_away() -> None:
+    subprocess.run([sys.executable, "-c", RUNNING_AWAY, "unmarked"], env=environ(), check=True, timeout=60)
+
+
+@pytest.mark.shows("J9")
+def test_refused_process_retries_with_growing_pauses() -> None:
+    place = f"tenure-refuses-{os.getpid()}"
+
+    async def work(env: RealEnv) -> None:
+        neighbours = processes.Neighbours(env, place, lambda clients: None)
+        took_s = float(await asyncio.to_thread(read))
+        neighbours.close()
+        assert took_s > 0.5
+
+    with subprocess.Popen([sys.executable, "-c", REFUSING, processes.socket_name(place)], stdout=subprocess.PIPE) as refusing:
+        assert refusing.stdout is not None
+        read = refusing.stdout.readline
+        read()
+        run(work)
+
+
+@pytest.mark.shows("J9")
+def test_crowd_of_neighbours_leaves_descriptors_to_the_program() -> None:
+    subprocess.run([sys.executable, "-c", CROWDED], env=environ(), check=True, timeout=60)
+
+
+@pytest.mark.shows("J11")
+@pytest.mark.parametrize(("text", "on"), [("0", False), ("false", False), ("No", False), (" OFF\r", False), ("yes", True), ("", True)])
+def test_witness_switch_is_read_like_all_others(monkeypatch: pytest.MonkeyPatch, text: str, on: bool) -> None:
+    monkeypatch.setenv("TENURE_WITNESS", text)
+    assert processes.can_meet() == on
+
+
+@pytest.mark.shows("J11")
+def test_unknown_value_of_the_witness_switch_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_WITNESS", "never")
+    with pytest.raises(tenure.UsageError, match="TENURE_WITNESS 'never'"):
+        tenure.connect("127.0.0.1:1", wait=False)
 
 
 def test_a_client_works_where_it_may_not_meet_others(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,7 +234,7 @@ def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.M
             return made
 
         async def told(*expected: bytes) -> None:
-            command = [sys.executable, "-c", NEWCOMER, f"{place}-{os.geteuid()}"]
+            command = [sys.executable, "-c", NEWCOMER, processes.socket_name(place)]
             while {*(await asyncio.to_thread(subprocess.check_output, command)).split()} != set(expected):
                 pass
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -59,6 +60,33 @@ def daemon() -> int:
     return int(os.read(read, 20))
 
 
+def unmarked() -> int:
+    """A daemon that resets the limit with the mark."""
+    read, write = os.pipe()
+
+    def begin() -> None:
+        os.setsid()
+        resource.setrlimit(resource.RLIMIT_RTTIME, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+        os.write(write, str(fork(work_without_files)).encode())
+
+    os.waitpid(fork(begin), 0)
+    return int(os.read(read, 20))
+
+
+def as_nobody(*command: str) -> int:
+    started = subprocess.Popen([*command, f"echo $$; exec sleep {WORK_S}"], stdout=subprocess.PIPE, start_new_session=True)
+    assert started.stdout is not None
+    return int(started.stdout.readline())
+
+
+def su() -> int:
+    return as_nobody("su", "nobody", "-s", "/bin/sh", "-c")
+
+
+def runuser() -> int:
+    return as_nobody("runuser", "-u", "nobody", "--", "sh", "-c")
+
+
 def cut() -> int:
     """Break all connections of this process."""
     for name in os.listdir("/proc/self/fd"):
@@ -74,7 +102,7 @@ def nothing() -> int:
     return 0
 
 
-STARTS = {start.__name__: start for start in (forked, command, spawned, daemon, cut, nothing)}
+STARTS = {start.__name__: start for start in (forked, command, spawned, daemon, unmarked, su, runuser, cut, nothing)}
 
 
 def hold(endpoints: str, start: str, renewed: bool = False) -> None:

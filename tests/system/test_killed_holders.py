@@ -6,6 +6,7 @@ Knows: processes and the public interface. Must not know: the product's inside.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import statistics
 import subprocess
@@ -32,6 +33,7 @@ LEFT = {
 }
 AT_ONCE_S = 5.0
 KILLS = 200
+CONTAINER = ("unshare", "--pid", "--fork", "--mount-proc")
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +69,11 @@ class Holder:
     def close(self) -> None:
         self.process.kill()
         self.process.communicate()
+
+
+def needs_root(program: str) -> None:
+    if os.geteuid() != 0 or shutil.which(program) is None:
+        pytest.skip(f"this needs the superuser and {program}")
 
 
 def runs(process: int) -> bool:
@@ -115,6 +122,53 @@ def test_it_is_not_free_while_something_runs_that_the_process_had_started(
         assert next_grant(coordinator, holder) < 1.0 + AT_ONCE_S
     finally:
         holder.close()
+
+
+@pytest.mark.shows("J4")
+@pytest.mark.parametrize("left", ["unmarked", "su", "runuser"])
+def test_child_that_lost_the_mark_keeps_the_name_taken(group: NodeGroup, coordinator: tenure.Coordinator, left: str) -> None:
+    if left != "unmarked":
+        needs_root(left)
+    holder = Holder(group.endpoints, left)
+    try:
+        holder.wait()
+        assert runs(holder.left)
+        next_grant(coordinator, holder)
+    finally:
+        holder.close()
+
+
+@pytest.mark.shows("J4")
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "terminated"])
+def test_lock_keeps_its_name_while_the_child_of_su_runs(
+    group: NodeGroup, coordinator: tenure.Coordinator, tmp_path: Path, number: int
+) -> None:
+    needs_root("su")
+    command = ["su", "nobody", "-s", "/bin/sh", "-c", "trap '' TERM; echo $$; exec sleep 1.5"]
+    with start(["lock", "job", "--connect", group.endpoints, "--lease-time", "4", "--grace", "0.1", "--", *command], tmp_path) as lock:
+        assert lock.stdout is not None
+        child = int(lock.stdout.readline())
+        lock.send_signal(number)
+        lease = coordinator.acquire("job", wait_time=30.0)
+        assert lease is not None
+        with lease:
+            assert not runs(child)
+
+
+@pytest.mark.shows("J9")
+def test_node_in_a_container_and_client_on_the_host_do_not_meet(tmp_path: Path) -> None:
+    needs_root("unshare")
+    if subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this system allows no namespaces")
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    program = "import sys, tenure; coordinator = tenure.join(sys.argv[1], single=True, ephemeral=True); print(flush=True); input()"
+    with subprocess.Popen([*CONTAINER, sys.executable, "-c", program, address], env=environ(), stdin=-1, stdout=-1) as node:
+        assert node.stdout is not None
+        node.stdout.readline()
+        with tenure.connect(address) as client:
+            place = f"@tenure-{client.status().cluster_id}"
+            eventually(lambda: len({word for word in Path("/proc/net/unix").read_text().split() if word.startswith(place)}) == 2)
+        node.communicate(b"\n")
 
 
 @pytest.mark.shows("I8")

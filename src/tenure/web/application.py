@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 from tenure._extras import extra
 from tenure.cluster.cli.output import plain
 from tenure.cluster.client import AsyncCoordinator, Coordinator
+from tenure.cluster.client.arguments import flag
 from tenure.cluster.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.snapshots import Snapshots
@@ -63,7 +64,7 @@ def app(
     Raises:
         UsageError: no password, and not ``insecure``.
     """
-    if not (viewer_password or admin_password or insecure):
+    if not (flag(insecure, "insecure") or viewer_password or admin_password):
         hint = "give viewer_password or admin_password, or insecure=True to let everybody look"
         raise UsageError("the web application has no password", hint)
     web = _Application(coordinator.aio, {"viewer": viewer_password, "admin": admin_password}, insecure)
