@@ -95,14 +95,14 @@ static void shake_hands(int fd, unsigned number) {
     put_be(put_be(incarnation, run.seed, 8), number, 8);
     memset(nonce, (int)number, sizeof nonce); /* Without a secret the nonce proves nothing. */
     snprintf(node_id, sizeof node_id, "loadgen:%ld", (long)getpid());
-    uint8_t *p = put_be(data + 4, 0x98, 1);
-    p = put_be(put_str(p, "tenure"), 1, 1);
+    uint8_t *p = put_be(data + 4, 0x99, 1);
+    p = put_be(put_str(p, "tenure"), 2, 1); /* The protocol version. */
     p = put_str(p, "client");
     p = put_bin(p, "", 0);
     p = put_str(p, node_id);
     p = put_bin(p, incarnation, sizeof incarnation);
     p = put_bin(p, nonce, sizeof nonce);
-    send_frame(fd, data, put_be(p, 0x80, 1));
+    send_frame(fd, data, put_be(put_be(p, 0x80, 1), 1, 1)); /* No info, and the format level. */
     receive_frame(fd, data, sizeof data);
     send_frame(fd, data, put_bin(put_be(data + 4, 0x91, 1), "", 0));
     size_t size = receive_frame(fd, data, sizeof data);

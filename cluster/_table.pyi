@@ -1,6 +1,5 @@
 from typing import Final, NoReturn, final
 
-LEVEL: Final[int]
 PROTOCOL: Final[int]
 DEFAULT_SEED: Final[int]
 TABLE_LIMITS: Final[dict[str, int]]

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tenure.cluster._table import LEVEL, LeaseTable, join_large
+from tenure.cluster._table import LeaseTable, join_large
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
-from tenure.cluster.protocol.limits import LEASE_MAX_MS
+from tenure.cluster.protocol.limits import FORMAT_LEVEL, LEASE_MAX_MS
 from tenure.cluster.server.batcher import batch_of
 
 MAGIC: Final = b"TENUREB\n"
@@ -117,8 +117,8 @@ def load(state: bytes, name: str) -> LeaseTable:
         table.restore(state)
     except ValueError as error:
         raise BackupDamaged(f"{name}: its state cannot be loaded: {error}", "It may be of a newer release: use that one") from None
-    if table.level > LEVEL:
-        raise _newer(f"{name} has a state of format level {table.level}, this release knows {LEVEL}")
+    if table.level > FORMAT_LEVEL:
+        raise _newer(f"{name} has a state of format level {table.level}, this release knows {FORMAT_LEVEL}")
     return table
 
 

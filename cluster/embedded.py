@@ -24,6 +24,7 @@ from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello, Welcome
 from tenure.cluster.platform.processes import can_meet
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability
 
@@ -251,7 +252,7 @@ class LocalLog:
             "term": self.term,
             "leader": LOCAL_ADDRESS,
             "has_quorum": True,
-            "members": [me],
+            "members": [{**me, "level": FORMAT_LEVEL}],
             "last_index": self._index,
             "commit_index": self._index,
             "applied_index": self._index,

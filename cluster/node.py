@@ -279,7 +279,8 @@ class Node:
 
     def _hello(self) -> Hello:
         meta = self._storage.meta
-        return Hello("peer", self.address, meta.incarnation, meta.cluster_id, self.raft.hello_info())
+        info = {**self.raft.hello_info(), "group_level": self.server.table.level}
+        return Hello("peer", self.address, meta.incarnation, meta.cluster_id, info)
 
     def _learn_cluster_id(self, cluster_id: bytes) -> None:
         if self._storage.meta.cluster_id != cluster_id:

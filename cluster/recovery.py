@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tenure.cluster._table import LEVEL, LeaseTable
+from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.ports import Disk, Env
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft.config import SNAPSHOT_MAX_BYTES
 from tenure.cluster.raft.formats import decode_member_list, decode_snapshot, encode_snapshot, is_member_list
 from tenure.cluster.server.batcher import header_of
@@ -102,9 +103,9 @@ def _apply(table: LeaseTable, command: bytes, directory: str) -> None:
     if len(command) < 2:
         return
     level = max(header_of(command)[0], table.level)
-    if level > LEVEL:
+    if level > FORMAT_LEVEL:
         raise CoordinationError(
-            f"the log in {directory!r} has batches of format level {level}, this release knows {LEVEL}",
+            f"the log in {directory!r} has batches of format level {level}, this release knows {FORMAT_LEVEL}",
             "Use the release that the node ran, or a newer one",
         )
     table.apply(command)

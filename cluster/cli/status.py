@@ -37,6 +37,7 @@ def execute(args: argparse.Namespace) -> int:
         f"raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
         f"cluster time  {duration(status.cluster_time)}\n"
+        f"format level  {status.format_level}\n"
         f"log           committed {status.commit_index}, applied {status.applied_index}\n"
         + (f"grants begin  {duration(status.grants_in)} from now at the latest, after a restore\n" if status.grants_in else "")
         + f"answered by   {status.node_id} ({status.role})\n\n"
@@ -44,8 +45,8 @@ def execute(args: argparse.Namespace) -> int:
     members = plain(status.members)
     emit(
         table(
-            ("member", "role", "connected", "match", "lag"),
-            [(m["node_id"], m["role"], yes_no(m.get("connected")), m.get("match_index"), m.get("lag")) for m in members],
+            ("member", "role", "connected", "match", "lag", "reads level"),
+            [(m["node_id"], m["role"], yes_no(m.get("connected")), m.get("match_index"), m.get("lag"), m.get("level")) for m in members],
         )
     )
     return found

@@ -25,6 +25,7 @@ ASK_AGAIN = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
+_REFUSED_HINT = "check the secret and the addresses, and that both sides run compatible releases"
 # Hints for limits of the raft leader that need another remedy than asking for less at once.
 _REACHED_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": "use fewer lease times with auto_extend: each has a session of its own, until it runs out",
@@ -131,7 +132,7 @@ def unanswered(
         error = Indeterminate(f"{about}: it may have happened, no answer came within {timeout_s:g} s{why}", hint)
         return _answered(error) if trouble.reached else error
     if trouble.kind is not None:
-        return trouble.kind(f"{about}: refused{why}", "check the secret and the addresses")
+        return trouble.kind(f"{about}: refused{why}", _REFUSED_HINT)
     if trouble.reached:
         hint = _REACHED_HINTS.get(trouble.reached, "send fewer requests at once, or try later")
         text = f"{about}: refused for {timeout_s:g} s: {trouble.reached} is reached"
@@ -214,7 +215,7 @@ def lost(name: str, token: int, reason: LossReason, known: str) -> LeaseLostErro
 def unreachable(endpoints: Sequence[str], timeout_s: float, trouble: Trouble) -> CoordinationError:
     """The error for a first contact that failed."""
     if trouble.kind is not None:
-        return trouble.kind(f"no node accepted this client ({trouble.text})", "check the secret and the addresses")
+        return trouble.kind(f"no node accepted this client ({trouble.text})", _REFUSED_HINT)
     return Unavailable(
         f"no node could be reached within {timeout_s:g} s ({trouble.text or ', '.join(endpoints)})",
         "check the addresses, and that the nodes run",

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from tenure.cluster.client.arguments import read_metadata
 from tenure.cluster.protocol.codes import RowFlag
+from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +143,7 @@ class Record:
 class ClusterStatus:
     """The raft group as one node sees it. ``cluster_time`` is in seconds. ``members`` are as the node describes them. ``grants_in``:
     seconds until the group grants leases again after a restore. ``ephemeral``: this node keeps nothing on disk.
+    ``format_level``: the level that the group writes.
     """
 
     cluster_id: str
@@ -156,6 +158,7 @@ class ClusterStatus:
     cluster_time: float
     grants_in: float = 0.0
     ephemeral: bool = False
+    format_level: int = FIRST_FORMAT_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,6 +287,7 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
         cluster_time=int(fields.get("cluster_time_ms", 0)) / 1000,
         grants_in=int(fields.get("grants_in_ms", 0)) / 1000,
         ephemeral=bool(fields.get("ephemeral", False)),
+        format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
     )
 
 

@@ -333,7 +333,7 @@ def _failure(address: Address, pending: HandshakeStream, refused: Refused | None
         return ConnectionResetError(f"{address}, during the handshake: {pending.reason}")
     if refused.code == "busy":
         return ConnectionRefusedError(f"{address}: {refused.text}")
-    logger.warning("handshake.refused address=%s code=%s reason=%s", address, refused.code, refused.text)
+    logger.warning("handshake.refused address=%s code=%s reason=%s hint=%s", address, refused.code, refused.text, refused.hint)
     return refused.error()
 
 

@@ -72,7 +72,7 @@ class Dialer:
             self._missed("", "")
         else:
             self.refused = refused
-            self._missed("handshake.refused", refused.text, refused.code)
+            self._missed("handshake.refused", f"{refused.text} hint={refused.hint}", refused.code)
 
     def _call(self) -> None:
         self._timer = None

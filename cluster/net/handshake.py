@@ -1,8 +1,8 @@
 """The handshake, without I/O: payloads in, payloads out.
 
     dialer                                                                             acceptor
-    ["tenure", 1, role, cluster_id, node_id, incarnation, nonce, info]  ->
-                                   <-  [node_id, cluster_id, incarnation, nonce, proof, info]
+    ["tenure", version, role, cluster_id, node_id, incarnation, nonce, info, level]  ->
+                                   <-  [node_id, cluster_id, incarnation, nonce, proof, info, level]
     [mac]                                                               ->
                                      <-  [0, epoch, leader]
     (empty frame, from a peer whose id is the lower one)                ->
@@ -32,10 +32,15 @@ from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, NODE_ID_MAX_BYTES
+from tenure.cluster.protocol.limits import (
+    FIRST_FORMAT_LEVEL,
+    FORMAT_LEVEL_MAX,
+    HANDSHAKE_MAX_BYTES,
+    NODE_ID_MAX_BYTES,
+    PROTOCOL_VERSION,
+)
 
 MAGIC: Final = "tenure"
-VERSION: Final = 1
 NONCE_BYTES: Final = 32
 ID_BYTES: Final = 16
 ERROR_TEXT_MAX: Final = 300
@@ -48,7 +53,8 @@ _DIALER_LABEL: Final = b"tenure handshake 1: dialer\0"
 # The error that each code becomes for the side that reads it, and the hint.
 _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "protocol": (ProtocolError, "check that both sides are tenure nodes or clients of compatible versions"),
-    "version": (ProtocolError, "run the same protocol version on both sides"),
+    "version": (ProtocolError, "install the same release of tenure on both sides; nodes must all stop for this update"),
+    "level": (ProtocolError, "install the release of the other members on that node"),
     "role": (ProtocolError, "check that the address is the one meant for this use"),
     "role-closed": (AuthenticationError, "give the node a secret for this role, or use another role"),
     "dialer-lacks-secret": (AuthenticationError, "give the same secret to both sides"),
@@ -77,11 +83,11 @@ class Refused(Exception):
         self.code = code
         self.text = text
         self.farewell = pack(["error", code, text[:ERROR_TEXT_MAX]]) if tell else None
+        self._kind, self.hint = _CODES.get(code, _CODES["protocol"])
 
     def error(self) -> CoordinationError:
         """Return it as an error for callers."""
-        kind, hint = _CODES.get(self.code, _CODES["protocol"])
-        return kind(self.text, hint)
+        return self._kind(self.text, self.hint)
 
 
 def prove(secret: bytes | None, label: bytes, shared: bytes) -> bytes:
@@ -121,7 +127,11 @@ def _is_id(value: object) -> bool:
     return type(value) is bytes and len(value) == ID_BYTES
 
 
-def _fault(node_id: object, cluster_id: object, incarnation: object, nonce: object, info: object, role: str) -> str | None:
+def _is_level(value: object) -> bool:
+    return type(value) is int and FIRST_FORMAT_LEVEL <= value <= FORMAT_LEVEL_MAX
+
+
+def _fault(node_id: object, cluster_id: object, incarnation: object, nonce: object, info: object, level: object, role: str) -> str | None:
     """Return the first invalid field, or None."""
     if not _is_node_id(node_id, least=1 if role == "peer" else 0):
         return f"node id (printable text of at most {NODE_ID_MAX_BYTES} bytes)"
@@ -133,13 +143,13 @@ def _fault(node_id: object, cluster_id: object, incarnation: object, nonce: obje
         return f"nonce ({NONCE_BYTES} bytes)"
     if type(info) is not dict or not all(type(key) is str for key in info):
         return "info (a map with text keys)"
-    return None
+    return None if _is_level(level) else f"format level ({FIRST_FORMAT_LEVEL} to {FORMAT_LEVEL_MAX})"
 
 
 def hello_fields(hello: Hello, nonce: bytes) -> list[Any]:
     """Return the first message. Raises UsageError if this side's own hello is invalid or too long."""
     fields = [
-        MAGIC, VERSION, hello.role, hello.cluster_id, hello.node_id, hello.incarnation, nonce, dict(hello.info),
+        MAGIC, PROTOCOL_VERSION, hello.role, hello.cluster_id, hello.node_id, hello.incarnation, nonce, dict(hello.info), hello.level,
     ]  # fmt: skip
     _check_own(hello, fields, nonce)
     return fields
@@ -147,13 +157,13 @@ def hello_fields(hello: Hello, nonce: bytes) -> list[Any]:
 
 def challenge_fields(own: Hello, nonce: bytes) -> list[Any]:
     """Return the second message with an empty proof. Raises UsageError like ``hello_fields``."""
-    fields = [own.node_id, own.cluster_id, own.incarnation, nonce, b"", dict(own.info)]
+    fields = [own.node_id, own.cluster_id, own.incarnation, nonce, b"", dict(own.info), own.level]
     _check_own(own, fields, nonce)
     return fields
 
 
 def _check_own(own: Hello, fields: list[Any], nonce: bytes) -> None:
-    fault = _fault(own.node_id, own.cluster_id, own.incarnation, nonce, dict(own.info), own.role)
+    fault = _fault(own.node_id, own.cluster_id, own.incarnation, nonce, dict(own.info), own.level, own.role)
     if own.role not in ROLES:
         fault = f"role (one of {', '.join(ROLES)})"
     if fault is not None:
@@ -171,6 +181,15 @@ def _differ(dialer: Hello, acceptor_id: str) -> str:
 def _check_cluster(own: bytes, other: bytes) -> None:
     if own and other and own != other:
         raise Refused("cluster", "the two sides belong to different clusters")
+
+
+def _check_levels(one: Hello, other: Hello) -> None:
+    """Refuse a node that cannot read the log of the other one. Clients of every level are served."""
+    for reader, member in ((one, other), (other, one)):
+        used = member.info.get("group_level", FIRST_FORMAT_LEVEL)
+        if reader.role == "peer" and _is_level(used) and used > reader.level:
+            text = f"node {reader.node_id} reads format level {reader.level}, and the raft group of {member.node_id} writes {used}"
+            raise Refused("level", f"{text}: update {reader.node_id}")
 
 
 class DialerHandshake:
@@ -223,10 +242,10 @@ class DialerHandshake:
         raise Refused("protocol", "the handshake is over")
 
     def _challenge_received(self, message: list[Any]) -> bytes:
-        if len(message) != 6:
+        if len(message) != 7:
             raise Refused("protocol", "the challenge is not a message of this protocol")
-        node_id, cluster_id, incarnation, nonce, proof, info = message
-        fault = _fault(node_id, cluster_id, incarnation, nonce, info, "peer")
+        node_id, cluster_id, incarnation, nonce, proof, info, level = message
+        fault = _fault(node_id, cluster_id, incarnation, nonce, info, level, "peer")
         if fault is None and type(proof) is not bytes:
             fault = "proof"
         if fault is not None:
@@ -237,7 +256,7 @@ class DialerHandshake:
             _check_cluster(self._hello.cluster_id, cluster_id)
         if self._expect is not None and node_id != self._expect:
             raise Refused("identity", f"the node at {self._expect} says that it is {node_id}")
-        self.other = Hello("peer", node_id, incarnation, cluster_id, info)
+        self.other = Hello("peer", node_id, incarnation, cluster_id, info, level)
         return pack([prove(self._secret, _DIALER_LABEL, shared)])
 
     def _check_proof(self, node_id: str, proof: bytes, shared: bytes) -> None:
@@ -310,14 +329,16 @@ class AcceptorHandshake:
     def _hello_received(self, message: list[Any]) -> bytes:
         if message[0] != MAGIC or len(message) < 2:
             raise Refused("protocol", "the caller does not use the protocol of tenure")
-        if message[1] != VERSION:
-            raise Refused("version", f"protocol version {str(message[1])[:20]!r} was offered, this node speaks {VERSION}")
-        if len(message) != 8:
+        if message[1] != PROTOCOL_VERSION:
+            # The other release logs only this text, so it says what to do.
+            versions = f"protocol version {str(message[1])[:20]!r} was offered, node {self._own.node_id} speaks {PROTOCOL_VERSION}"
+            raise Refused("version", f"{versions}: update the side with the lower version")
+        if len(message) != 9:
             raise Refused("protocol", "the hello is not a message of this protocol")
-        _, _, role, cluster_id, node_id, incarnation, nonce, info = message
+        _, _, role, cluster_id, node_id, incarnation, nonce, info, level = message
         if role not in ROLES:
             raise Refused("role", f"the role {str(role)[:20]!r} is not one of {', '.join(ROLES)}")
-        fault = _fault(node_id, cluster_id, incarnation, nonce, info, role)
+        fault = _fault(node_id, cluster_id, incarnation, nonce, info, level, role)
         if fault is not None:
             raise Refused("protocol", f"the hello has no valid {fault}")
         if role == "peer" and node_id == self._own.node_id:
@@ -325,7 +346,7 @@ class AcceptorHandshake:
         if not self._secrets.named(role):
             raise Refused("role-closed", f"node {self._own.node_id} has no secret for the role {role}, and accepts nobody in it")
         self._secret = self._secrets.of_role(role)
-        self.other = Hello(role, node_id, incarnation, cluster_id)
+        self.other = Hello(role, node_id, incarnation, cluster_id, level=level)
         # Keep a stranger's info encoded: as objects it takes sixty times the memory. A client's is not needed.
         self._info = pack(info if role == "peer" else {})
         self._shared = transcript(message, self._fields, self.channel)
@@ -344,6 +365,7 @@ class AcceptorHandshake:
             raise Refused("secret", _differ(other, self._own.node_id))
         self.other = other = replace(other, info=unpack(self._info))
         self._check_certificate(other)
+        _check_levels(self._own, other)
         refused = self._accept(other)
         if refused is not None:
             raise refused

@@ -159,4 +159,4 @@ class NodeNetwork(Mesh):
             logger.debug("handshake.redundant who=%s", name)
         else:
             level = logging.WARNING if self._log_throttle.is_news((refused.code, name)) else logging.DEBUG
-            logger.log(level, "handshake.refused who=%s code=%s reason=%s", name, refused.code, refused.text)
+            logger.log(level, "handshake.refused who=%s code=%s reason=%s hint=%s", name, refused.code, refused.text, refused.hint)

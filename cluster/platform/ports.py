@@ -15,6 +15,7 @@ from typing import Any, Literal, Protocol
 
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.address import Address
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 
 
 class Handle(Protocol):
@@ -129,8 +130,9 @@ class Hello:
         incarnation: 16 bytes: the id of a peer's data directory, or of a client's process.
         cluster_id: 16 bytes, or empty while it is unknown.
         info: for peers: ``{"blank": bool, "joined": bool, "formed": {node id: incarnation}, "peers": [node id, …],
-            "member_since": [int, int], "wall_ms": int, "silence_ms": int}``. For ``silence_ms`` after it has heard a
+            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "group_level": int}``. For ``silence_ms`` after it has heard a
             leader, the peer refuses its vote.
+        level: the highest format level that this side reads.
     """
 
     role: str
@@ -138,6 +140,7 @@ class Hello:
     incarnation: bytes
     cluster_id: bytes = b""
     info: Mapping[str, Any] = field(default_factory=dict)
+    level: int = FORMAT_LEVEL
 
     @property
     def boot(self) -> Any:

@@ -5,6 +5,13 @@ Those of the replicated format are compiled into the lease table: build it again
 
 from typing import Final
 
+# The handshake and the frames. Sides with different versions refuse each other.
+PROTOCOL_VERSION: Final = 2
+# What is stored and sent inside the frames. A release reads all levels up to its own, and a new raft group begins with the first.
+FIRST_FORMAT_LEVEL: Final = 1
+FORMAT_LEVEL: Final = 1
+FORMAT_LEVEL_MAX: Final = 255
+
 # Of the replicated format: changing one needs a new format level.
 NAME_MAX_BYTES: Final = 255
 NODE_ID_MAX_BYTES: Final = 255

@@ -12,6 +12,8 @@ from tenure.cluster.protocol.codes import Op, Outcome
 from tenure.cluster.protocol.limits import (
     CANDIDATE_INFO_MAX_BYTES,
     CANDIDATES_PER_NAME_MAX,
+    FIRST_FORMAT_LEVEL,
+    FORMAT_LEVEL_MAX,
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,
@@ -70,7 +72,7 @@ FIELDS: Final[dict[str, Field]] = {
     "outcome": Field("uint", 0, max(Outcome)),
     "slot": Field("uint", 0, MAX_LEADERS_MAX - 1, optional=True),
     "force": _FLAG,
-    "level": Field("uint", 1, 255),
+    "level": Field("uint", FIRST_FORMAT_LEVEL, FORMAT_LEVEL_MAX),
     "cluster_id": _ID,
     "wall_ms": Field("uint", 0, WALL_MAX_MS),
     "longest_ms": Field("uint", 0, LEASE_MAX_MS),

@@ -10,6 +10,7 @@ from typing import Any, Final
 from tenure.cluster._peer import OrdinaryPath
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Env, Handle, Hello, PeerNetwork, StateMachine
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.config import APPENDS_IN_FLIGHT_MAX, ENTRY_MAX_BYTES, RaftConfig
@@ -348,6 +349,7 @@ class RaftNode:
         """Term, role, leader, members, indexes, quorum. Only the leader knows the members' match index, lag and ``voter``: else None.
 
         - A member's ``voter``: whether it counts. The leader also shows nodes that join or leave, with that word as their role.
+        - A member's ``level``: the highest format level that it reads. None while it is not connected.
         - ``abreast``: whether this node's state has had, since it started, everything that a leader knew to be committed. Without a
           majority it also needs everything in its log: the leader may have answered for the end of it, and failed before it said so here.
         """
@@ -365,6 +367,7 @@ class RaftNode:
                 "lag": 0,
                 "connected": True,
                 "voter": counts,
+                "level": FORMAT_LEVEL,
             }
         ]
         for peer in members.followers:
@@ -377,6 +380,7 @@ class RaftNode:
                     "lag": max(0, last - peer.match) if leading else None,
                     "connected": peer.connected,
                     "voter": (peer.voter and why is None) if leading else None,
+                    "level": peer.hello.level if peer.connected and peer.hello is not None else None,
                 }
             )
         since = self._runtime.clock() - config.election_max_s

@@ -9,10 +9,9 @@ from typing import Final
 
 from tenure.cluster._wire import Batch, BatcherFields, RequestQueue
 from tenure.cluster.platform.ports import Env, ReplicatedLog
-from tenure.cluster.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_OPS, REQUESTS_QUEUED_MAX
+from tenure.cluster.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_OPS, FIRST_FORMAT_LEVEL, REQUESTS_QUEUED_MAX
 
 _HEADER = struct.Struct("<BBHIQq")
-LEVEL = 1
 # Time for all other work that is done in slices, in each turn of the event loop.
 SLICE_S: Final = 0.004
 # If applying a batch takes longer than this, the next ones are small.
@@ -23,8 +22,8 @@ Answered = Callable[[bytes], None]
 
 
 def batch_of(operation: bytes, epoch: int, stamp_ms: int) -> bytes:
-    """A batch of one operation."""
-    return _HEADER.pack(LEVEL, 0, 0, 1, epoch, stamp_ms) + operation
+    """A batch of one operation that every release can read."""
+    return _HEADER.pack(FIRST_FORMAT_LEVEL, 0, 0, 1, epoch, stamp_ms) + operation
 
 
 def header_of(batch: bytes) -> tuple[int, int, int]:
@@ -52,7 +51,7 @@ class Batcher(BatcherFields):
         self._log = log
         self._stamp = stamp
         self._refusal = refusal
-        self.queue = RequestQueue(LEVEL, BATCH_MAX_OPS, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
+        self.queue = RequestQueue(FIRST_FORMAT_LEVEL, BATCH_MAX_OPS, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
         self._flying: Batch | None = None
         self._index = 0
         self._term = 0

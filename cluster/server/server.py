@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tenure.cluster._table import LEVEL
 from tenure.cluster._wire import OrdinaryBatches, ServerFields
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform import wall_clock
@@ -14,6 +13,7 @@ from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Content, Env, Handle, Hello, ReplicatedLog, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
@@ -22,6 +22,7 @@ from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
 from tenure.cluster.server.context import TICK, ServerContext
 from tenure.cluster.server.events import EpochClock, EventHistory
+from tenure.cluster.server.format_level import LevelRaiser
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
@@ -61,6 +62,7 @@ class Server(ServerFields, ServerContext):
         self.batcher = Batcher(self.env, log, self.cluster_clock.stamp, self.not_leader)
         self.connections = ClientConnections(self.env, self.batcher)
         self.batcher.deliver = self.connections.write
+        self._level_raiser = LevelRaiser(self)
         self.waits = WaitHandler(self)
         self.watches = WatchHandler(self.env, self.events, self.reply)
         self.record_watches = WatchHandler(self.env, self.record_changes, self.reply)
@@ -70,7 +72,7 @@ class Server(ServerFields, ServerContext):
         self.connections.on_gone = self._connection_gone
         self.connections.owns_session = self.owns_session
         if COMPILED.describes(self):
-            ordinary = OrdinaryBatches(self, LEVEL, LONG_S, event_limits)
+            ordinary = OrdinaryBatches(self, LONG_S, event_limits)
             self.connections.receive = ordinary.received
             self.batcher._seal, self.apply = ordinary.seal, ordinary.apply  # type: ignore[method-assign]
 
@@ -83,9 +85,9 @@ class Server(ServerFields, ServerContext):
 
     def apply(self, index: int, term: int, command: bytes) -> None:
         level, epoch, stamp = header_of(command)
-        if level > LEVEL or self.table.level > LEVEL:
+        if level > FORMAT_LEVEL or self.table.level > FORMAT_LEVEL:
             newer = max(level, self.table.level)
-            raise CoordinationError(f"the raft group uses batch format level {newer}, this node knows {LEVEL}: upgrade it")
+            raise CoordinationError(f"the raft group uses batch format level {newer}, this node knows {FORMAT_LEVEL}: upgrade it")
         before = self.table.epoch
         started = self.env.clock()
         answers, events = self.table.apply(command)
@@ -164,6 +166,7 @@ class Server(ServerFields, ServerContext):
         self.cluster_clock.begin()
         if init:
             self.batcher.submit(init, self._initialised)
+        self._level_raiser.check()
         self.batcher.open(epoch)
         logger.info("epoch.open epoch=%d leases=%d cluster_time_ms=%d", epoch, self.table.lease_count, self.table.time_ms)
         self.connections.broadcast(replies.push(int(Push.LEADER), epoch, self.log.node_id))
@@ -199,6 +202,7 @@ class Server(ServerFields, ServerContext):
 
     def _refuse_all(self, refusal: bytes) -> None:
         self.cluster_clock.end()
+        self._level_raiser.stop()
         self.batcher.close(refusal, replies.UNSURE)
         self.requests.revocations = 0
         self.waits.stop_serving(refusal)
@@ -292,6 +296,7 @@ class Server(ServerFields, ServerContext):
             "cluster_id": self.table.cluster_id.hex() or status.get("cluster_id", ""),
             "cluster_time_ms": self.table.time_ms,
             "epoch": self.table.epoch,
+            "format_level": self.table.level,
             "serving": self.batcher.serving,
             "grants_in_ms": max(0, self.table.grants_from - now_ms),
             "leases": self.table.lease_count,

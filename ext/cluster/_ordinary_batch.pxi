@@ -9,7 +9,6 @@ cdef class OrdinaryBatches:
 
     Args:
         server: its ``apply`` takes everything else.
-        level: the newest format level that this node knows.
         long_s: as ``LONG_S`` of ``cluster/server/batcher.py``.
         limits: the module ``cluster/server/events.py``, for its constants.
     """
@@ -27,13 +26,12 @@ cdef class OrdinaryBatches:
     cdef RequestHandlerFields _requests
     cdef RequestQueue _queue
     cdef dict _clients
-    cdef int _level
     cdef double _long_s
     cdef int64_t _clock_set_ms
     cdef Py_ssize_t _batch_cost_bytes
     cdef Py_ssize_t _events_max_bytes
 
-    def __init__(self, server, int level, double long_s, limits):
+    def __init__(self, server, double long_s, limits):
         self._server = server
         self._otherwise = server.apply
         self._env = server.env
@@ -47,7 +45,6 @@ cdef class OrdinaryBatches:
         self._requests = server.requests
         self._queue = server.batcher.queue
         self._clients = server.connections._by_number
-        self._level = level
         self._long_s = long_s
         self._clock_set_ms = limits.CLOCK_SET_MS
         self._batch_cost_bytes = limits.BATCH_COST_BYTES
@@ -114,7 +111,7 @@ cdef class OrdinaryBatches:
         if PyBytes_GET_SIZE(command) >= HEADER_SIZE:
             for i in range(8):
                 epoch |= <uint64_t>header[8 + i] << (8 * i)
-        if (epoch == 0 or epoch != <uint64_t>table.epoch or header[0] > self._level or <int>table.level > self._level
+        if (epoch == 0 or epoch != <uint64_t>table.epoch or header[0] > FORMAT_LEVEL or <int>table.level > FORMAT_LEVEL
                 or not self._server._knows_cluster):
             self._otherwise(index, term, command)
             return

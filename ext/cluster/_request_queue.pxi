@@ -16,13 +16,13 @@ cdef class RequestQueue:
         epoch: requests that name another epoch are diverted; 0 diverts everything. Setting a new one raises RuntimeError while
             requests of an earlier one are queued.
         waited: names with waiters; an ACQUIRE of one of them is diverted, so that it cannot overtake.
-        max_ops: as above; it may be changed at any time.
+        level, max_ops: as above; they may be changed at any time.
 
     Raises:
         ValueError: when an argument is out of its range.
     """
 
-    cdef readonly int level
+    cdef public int level
     cdef public set waited
     cdef uint64_t _epoch
     cdef public Py_ssize_t max_ops

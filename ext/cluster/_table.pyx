@@ -28,7 +28,6 @@ from libc.string cimport memcmp, memcpy, memmove, memset
 from cluster._cursor cimport Cursor, left, load_u16, load_u32, read_array, read_uint, write_big, write_uint
 
 cdef enum:
-    FORMAT_LEVEL = 1
     HEADER_BYTES = 24
 
 include "_parser.pxi"
@@ -51,8 +50,6 @@ include "table/queries.pxi"
 include "table/listing.pxi"
 
 include "checksum.pxi"
-
-LEVEL = FORMAT_LEVEL
 
 # Only for tests: with a known seed, chosen names could slow the table down.
 DEFAULT_SEED = 0x9e3779b97f4a7c15
@@ -187,7 +184,7 @@ cdef class LeaseTable:
 
     @property
     def level(self):
-        """Format level of the raft group. If it is above LEVEL, this code must not apply the next batch."""
+        """Format level of the raft group. If it is above FORMAT_LEVEL, this code must not apply the next batch."""
         return self.table.level
 
     @property

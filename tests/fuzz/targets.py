@@ -11,14 +11,14 @@ import msgpack
 
 from tenure.cluster import _peer
 from tenure.cluster._codec import encode
-from tenure.cluster._table import LEVEL, LeaseTable
+from tenure.cluster._table import LeaseTable
 from tenure.cluster._wire import FrameReader, RequestQueue, WireError
 from tenure.cluster.errors import UsageError
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake, Refused
 from tenure.cluster.net.secrets import Secrets, parse_secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack, unpack_stream
-from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.cluster.protocol.limits import FORMAT_LEVEL, FRAME_MAX_BYTES
 from tenure.cluster.server.validation import fault
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage import meta, snapshots
@@ -99,7 +99,7 @@ def _read_batch(data: bytes) -> object:
         codes |= {answer[0] for answer in unpack_stream(outcome[0])}
     state = one.snapshot()
     assert state == two.snapshot(), "two tables differ"
-    if one.level > LEVEL:
+    if one.level > FORMAT_LEVEL:
         return "a level of the future"
     three = LeaseTable()
     three.restore(state)

@@ -90,7 +90,7 @@ class ConnectionFlood:
 
     def drip(self, address: str, count: int) -> None:
         """So many at a time say their hello by a byte now and then; another comes for each that is closed."""
-        hello = frame(pack(["tenure", 1, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}]))
+        hello = frame(pack(["tenure", 2, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
 
         def work() -> None:
             callers: dict[socket.socket, int] = {}

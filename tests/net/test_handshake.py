@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -33,6 +34,7 @@ NODE = Hello("peer", "10.0.0.2:7101", b"N" * 16, b"C" * 16, {"peers": ["10.0.0.1
 CLIENT = Hello("client", "web-1:4711", b"K" * 16)
 PEER = Hello("peer", "10.0.0.1:7101", b"P" * 16, b"C" * 16, {"blank": True})
 STRANGER = Hello("client", "web-2:1", b"K" * 16, b"D" * 16)
+RAISED = Hello("peer", "10.0.0.4:7101", b"R" * 16, b"C" * 16, {"group_level": 9}, level=9)
 TWIN = Hello("peer", NODE.node_id, b"Z" * 16)
 HIGHER_PEER = Hello("peer", "10.0.0.3:7101", b"Q" * 16, b"C" * 16)
 
@@ -132,6 +134,8 @@ def test_a_cluster_id_that_one_side_does_not_know_yet_is_no_obstacle(known: tupl
         ({"expect": "10.0.0.9:1"}, {}, "identity", "says that it is 10.0.0.2:7101", AuthenticationError),
         ({"hello": TWIN}, {}, "duplicate", "this node's own", AuthenticationError),
         ({"hello": PEER}, {"refuse": Refused("member", "not a peer")}, "member", "not a peer", AuthenticationError),
+        ({"hello": RAISED}, {}, "level", "writes 9: update 10.0.0.2:7101", ProtocolError),
+        ({"hello": PEER}, {"own": RAISED}, "level", "writes 9: update 10.0.0.1:7101", ProtocolError),
         ({}, {"refuse": Refused("busy", "10 connections")}, "busy", "10 connections", ProtocolError),
     ],
 )
@@ -172,11 +176,11 @@ def test_an_acceptor_refuses_another_cluster_even_if_the_dialer_does_not_mind() 
 def test_the_bytes_are_those_of_the_document() -> None:
     """Built by hand from docs/protocol.md, without the product's own functions."""
     two = acceptor()
-    hello = ["tenure", 1, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}]
+    hello = ["tenure", 2, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}, 1]
     challenge = unpack(two.receive(pack(hello)) or b"")
-    node_id, cluster_id, incarnation, their_nonce, proof, info = challenge
+    node_id, cluster_id, incarnation, their_nonce, proof, info, level = challenge
     assert (node_id, cluster_id, incarnation, their_nonce) == (NODE.node_id, b"C" * 16, b"N" * 16, nonce(2))
-    shared = pack([hello, [node_id, cluster_id, incarnation, their_nonce, info]])
+    shared = pack([hello, [node_id, cluster_id, incarnation, their_nonce, info, level]])
     assert proof == hmac.new(SECRET, b"tenure handshake 1: acceptor\0" + shared, hashlib.sha256).digest()
     mac = hmac.new(SECRET, b"tenure handshake 1: dialer\0" + shared, hashlib.sha256).digest()
     assert unpack(two.receive(pack([mac])) or b"") == [0, 7, "10.0.0.9:1"]
@@ -188,11 +192,21 @@ def test_a_client_may_have_the_text_of_a_node_as_its_name() -> None:
 
 
 def test_another_version_is_told_apart_before_anything_else() -> None:
-    future = pack(["tenure", 2, {"whatever": "comes"}])
-    with pytest.raises(Refused, match="version '2'") as caught:
+    future = pack(["tenure", 3, {"whatever": "comes"}])
+    with pytest.raises(Refused, match=r"version '3'.*update the side with the lower version") as caught:
         acceptor().receive(future)
     assert caught.value.code == "version"
     assert isinstance(caught.value.error(), ProtocolError)
+
+
+@pytest.mark.shows("J3")
+def test_older_client_and_newer_node_are_accepted() -> None:
+    shake(dialer(CLIENT), acceptor(RAISED))
+    one, two = dialer(replace(RAISED, info={"group_level": 1})), acceptor()
+    shake(one, two)
+    assert one.other == NODE
+    assert two.other is not None
+    assert two.other.level == 9
 
 
 def test_an_unknown_role_is_refused() -> None:
@@ -225,7 +239,7 @@ def test_a_dialer_does_not_answer_its_own_proof() -> None:
     challenge = unpack(acceptor(secret=b"unknown to the attacker").receive(one.start()) or b"")
     # The attacker has no secret; it opens a connection to the victim and hands back what the victim says.
     victim = acceptor(HIGHER_PEER, number=5)
-    theirs = unpack(victim.receive(pack(["tenure", 1, "client", b"", "x", b"X" * 16, nonce(1), {}])) or b"")
+    theirs = unpack(victim.receive(pack(["tenure", 2, "client", b"", "x", b"X" * 16, nonce(1), {}, 1])) or b"")
     challenge[4] = theirs[4]
     with pytest.raises(Refused, match="different secrets"):
         one.receive(pack(challenge))
@@ -238,22 +252,22 @@ def test_an_acceptors_proof_is_not_a_dialers() -> None:
         two.receive(pack([challenge[4]]))
 
 
-@pytest.mark.parametrize("field", range(2, 8))
+@pytest.mark.parametrize("field", range(2, 9))
 def test_a_hello_changed_on_the_way_is_found(field: int) -> None:
     one, two = dialer(Hello("client", "c", b"K" * 16, b"C" * 16, {"a": 1})), acceptor()
     hello = unpack(one.start())
-    hello[field] = {2: "admin", 3: b"", 4: "d", 5: b"L" * 16, 6: nonce(9), 7: {"a": 2}}[field]
+    hello[field] = {2: "admin", 3: b"", 4: "d", 5: b"L" * 16, 6: nonce(9), 7: {"a": 2}, 8: 9}[field]
     challenge = two.receive(pack(hello))
     assert challenge is not None
     with pytest.raises(Refused, match="different secrets"):
         one.receive(challenge)
 
 
-@pytest.mark.parametrize("field", [0, 1, 2, 3, 5])
+@pytest.mark.parametrize("field", [0, 1, 2, 3, 5, 6])
 def test_a_challenge_changed_on_the_way_is_found(field: int) -> None:
     one, two = dialer(), acceptor()
     challenge = unpack(two.receive(one.start()) or b"")
-    challenge[field] = {0: "n", 1: b"", 2: b"M" * 16, 3: nonce(9), 5: {}}[field]
+    challenge[field] = {0: "n", 1: b"", 2: b"M" * 16, 3: nonce(9), 5: {}, 6: 9}[field]
     with pytest.raises(Refused, match="different secrets"):
         one.receive(pack(challenge))
 
@@ -331,7 +345,7 @@ def test_a_truncated_message_is_refused(step: int, missing: int) -> None:
 
 
 @quick
-@given(st.integers(0, 7), garbage)
+@given(st.integers(0, 8), garbage)
 def test_a_hello_with_one_wrong_field_is_refused_or_wrong_in_proof(field: int, payload: bytes) -> None:
     one, two = dialer(), acceptor()
     hello = unpack(one.start())

@@ -46,7 +46,7 @@ HOSTILE = {
     "wide": frame(b"\xdd\xff\xff\xff\xff"),
     "extension": frame(b"\xd6\xff\0\0\0\0"),
     "another version": frame(pack(["tenure", 99])),
-    "two hellos": frame(pack(["tenure", 1, "client", b"", "x", b"I" * 16, b"N" * 32, {}])) * 2,
+    "two hellos": frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])) * 2,
 }
 
 
@@ -62,7 +62,7 @@ def test_what_a_stranger_says_of_itself_takes_little_more_than_its_bytes(role: s
 
     waiting = [accepting() for _ in range(10)]
     hello = Hello(role, "10.0.0.1:7101", b"I" * 16, info={"peers": [[] for _ in range(11_000)]})
-    payload = pack(["tenure", 1, role, b"", hello.node_id, hello.incarnation, b"n" * NONCE_BYTES, dict(hello.info)])
+    payload = pack(["tenure", 2, role, b"", hello.node_id, hello.incarnation, b"n" * NONCE_BYTES, dict(hello.info), 1])
     tracemalloc.start()
     try:
         for handshake in waiting:
@@ -126,7 +126,7 @@ def test_bytes_come_slowly_one_at_a_time_and_still_count() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        hello = frame(pack(["tenure", 1, "client", b"", "x", b"I" * 16, b"N" * 32, {}]))
+        hello = frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
         for number in range(len(hello)):
             await raw.send(hello[number : number + 1])
         challenge = unpack(await raw.frame())
@@ -164,7 +164,7 @@ def test_who_stops_half_way_is_closed_in_time(monkeypatch: pytest.MonkeyPatch) -
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        await raw.send(frame(pack(["tenure", 1, "client", b"", "x", b"I" * 16, b"N" * 32, {}])))
+        await raw.send(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         await raw.frame()
         assert await raw.read() == b""
         raw.close()

@@ -133,7 +133,7 @@ def test_without_any_certificate(
             with socket.create_connection((at.host, at.port), timeout=10) as raw, context.wrap_socket(
                 raw, server_hostname=at.host
             ) as secure:
-                secure.sendall(frame(pack(["tenure", 1, "client", b"", "x", b"I" * 16, b"N" * 32, {}])))
+                secure.sendall(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
                 return secure.recv(100)
 
         with pytest.raises((ssl.SSLError, ConnectionError)):
@@ -305,7 +305,7 @@ def test_a_caller_without_tls_can_read_why(credentials: dict[str, Credentials]) 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
         raw = Raw(node.address)
-        await raw.send(frame(pack(["tenure", 1, "client", b"", "x", b"I" * 16, b"N" * 32, {}])))
+        await raw.send(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         assert unpack(await raw.frame())[:2] == ["error", "tls"]
         raw.close()
         await node.stop()

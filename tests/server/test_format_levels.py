@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
 
-from tenure.cluster._table import LEVEL
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.formats import encode_snapshot
+from tenure.cluster.server import format_level
 from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
 from tests.raft.lab import LabNode, World
@@ -19,7 +22,7 @@ from tests.raft.variants import PASSES_OVER, WHOLE, Variant
 
 pytestmark = pytest.mark.fast
 
-NEWER = bytes([LEVEL + 1]) + batch_of(pack([int(Op.TICK)]), 1, 5_000)[1:]
+NEWER = bytes([FORMAT_LEVEL + 1]) + batch_of(pack([int(Op.TICK)]), 1, 5_000)[1:]
 
 
 class Bound(Server):
@@ -35,7 +38,7 @@ class NewRelease(Bound):
     """A table that knows one more format level, without any difference."""
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        super().apply(index, term, bytes([min(command[0], LEVEL)]) + command[1:])
+        super().apply(index, term, bytes([min(command[0], FORMAT_LEVEL)]) + command[1:])
 
 
 class Group(World):
@@ -73,7 +76,7 @@ def stops(group: Group, leader: str, others: str, index: int, state: bytes) -> N
     if not group[leader].raft.is_leader:
         group.elect(leader, others, and_no_more=True)
     group.beat(leader, others, 6)
-    assert told(group, leader) == f"the raft group uses batch format level {LEVEL + 1}, this node knows {LEVEL}: upgrade it"
+    assert told(group, leader) == f"the raft group uses batch format level {FORMAT_LEVEL + 1}, this node knows {FORMAT_LEVEL}: upgrade it"
     assert table(group, leader).snapshot() == state
     group.work(leader)
     newest = group[leader].storage.snapshots.latest()
@@ -105,7 +108,7 @@ def s16_an_old_node_meets_a_new_command(variant: Variant) -> Group:
     group = grown(variant, "AB")
     grant = pack([int(Op.ACQUIRE), b"a" * 16, b"job", 60_000, 1, 0, 0, b"test:1", b""])
     epoch = table(group, "A").epoch
-    assert group["A"].raft.propose(bytes([LEVEL + 1]) + batch_of(grant, epoch, 5_000)[1:]) is not None
+    assert group["A"].raft.propose(bytes([FORMAT_LEVEL + 1]) + batch_of(grant, epoch, 5_000)[1:]) is not None
     group["A"].raft.propose(batch_of(pack([int(Op.TICK)]), epoch, 6_000))
     group.beat("A", "BC", 6)
     return group
@@ -127,9 +130,9 @@ def test_no_node_goes_on_with_another_state() -> None:
 def test_a_group_that_was_raised_leaves_an_older_node_behind() -> None:
     group = grown()
     epoch = table(group, "A").epoch
-    group["A"].raft.propose(batch_of(pack([int(Op.RAISE_LEVEL), LEVEL + 1]), epoch, 5_000))
+    group["A"].raft.propose(batch_of(pack([int(Op.RAISE_LEVEL), FORMAT_LEVEL + 1]), epoch, 5_000))
     group.beat("A", "BC", 6)
-    assert [table(group, name).level for name in "ABC"] == [LEVEL + 1] * 3
+    assert [table(group, name).level for name in "ABC"] == [FORMAT_LEVEL + 1] * 3
     state = table(group, "A").snapshot()
     index = group["A"].raft.propose(batch_of(pack([int(Op.TICK)]), epoch, 9_000))
     assert index is not None
@@ -141,11 +144,34 @@ def test_a_snapshot_of_a_newer_format_is_not_loaded() -> None:
     group = grown()
     node = group["A"]
     state = table(group, "A").snapshot()
-    newer = state.replace(b"tenure table" + bytes([LEVEL]), b"tenure table" + bytes([LEVEL + 1]))
+    newer = state.replace(b"tenure table" + bytes([FORMAT_LEVEL]), b"tenure table" + bytes([FORMAT_LEVEL + 1]))
     assert newer != state
     index, term = node.last, node.raft.term
     node.storage.snapshots.save(index, term, encode_snapshot(index, term, "ABC", newer), lambda error: None)
     group.work("A")
     group.kill("A")
-    with pytest.raises(CoordinationError, match=f"not a snapshot of a lease table of level {LEVEL} or below"):
+    with pytest.raises(CoordinationError, match=f"not a snapshot of a lease table of level {FORMAT_LEVEL} or below"):
         node.boot()
+
+
+@pytest.mark.shows("J3")
+def test_level_rises_only_when_every_member_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    higher = FORMAT_LEVEL + 1
+    monkeypatch.setattr(format_level, "FORMAT_LEVEL", higher)
+    monkeypatch.setattr(raft_node, "FORMAT_LEVEL", higher)
+    group = grown()
+    server: Any = group["A"].machine
+
+    def levels_after_update_of(names: str) -> tuple[int, int]:
+        for name in names:
+            peer: Any = group["A"].raft._members.peers[name]
+            peer.hello = replace(peer.hello, level=higher)
+        server._level_raiser.check()
+        group.beat("A", "BC", 6)
+        return server.table.level, server.batcher.queue.level
+
+    assert levels_after_update_of("B") == (FORMAT_LEVEL, FORMAT_LEVEL)
+    group.isolate("C")
+    assert levels_after_update_of("C") == (FORMAT_LEVEL, FORMAT_LEVEL), "it may come back with the older release"
+    group.link("A", "C")
+    assert levels_after_update_of("C") == (higher, higher)

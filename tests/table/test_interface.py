@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster import _table
-from tenure.cluster._table import LEVEL, PROTOCOL, LeaseTable
+from tenure.cluster._table import PROTOCOL, LeaseTable
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -25,7 +26,7 @@ def test_the_compiled_modules_know_the_present_protocol() -> None:
 
 
 def test_the_level_is_that_of_a_fresh_table() -> None:
-    assert LeaseTable().level == LEVEL == 1
+    assert LeaseTable().level == FORMAT_LEVEL == 1
 
 
 def test_a_fresh_table_is_empty() -> None:

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster._table import LEVEL, LeaseTable
+from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tests.table.encoding import batch, decode, pack, pack_anyhow
 from tests.table.invariants import State, check_state
 from tests.table.model import Model
@@ -80,7 +81,7 @@ def test_a_snapshot_does_not_depend_on_seed_or_history() -> None:
 @pytest.mark.shows("I6")
 def test_a_fresh_table_has_a_snapshot_like_any_other() -> None:
     table = LeaseTable()
-    assert decode(table.snapshot())[0] == [b"tenure table", LEVEL, 0, 0, 1, b"", 0, 0, [], [], 0, [], [], [], 1]
+    assert decode(table.snapshot())[0] == [b"tenure table", FORMAT_LEVEL, 0, 0, 1, b"", 0, 0, [], [], 0, [], [], [], 1]
     table.restore(table.snapshot())
     assert table.snapshot() == LeaseTable().snapshot()
 
@@ -98,7 +99,7 @@ def test_a_snapshot_is_read_in_any_width_and_written_in_the_shortest() -> None:
     [
         ("magic", b"tenure tablf"),
         ("level", 0),
-        ("level", LEVEL + 1),
+        ("level", FORMAT_LEVEL + 1),
         ("time", limits.STAMP_MAX_MS + 1),
         ("time", 999),
         ("time", 3_001),
@@ -249,7 +250,7 @@ def test_a_restored_table_goes_on_like_the_original() -> None:
         original, copy, model = LeaseTable(sweep_max=2), LeaseTable(seed=seed, sweep_max=2), Model(sweep_max=2)
         author = Author(rng, names=8, ops_max=8)
         perform(Stage([original], 2), author, rng.randrange(10, 40))
-        if original.level > LEVEL:
+        if original.level > FORMAT_LEVEL:
             continue
         copy.restore(original.snapshot())
         model.restore(original.snapshot())

@@ -21,7 +21,7 @@ cdef inline uint64_t little_endian(const uint8_t *at, int width) noexcept nogil:
 
 cdef bint read_header(const uint8_t *batch, size_t size, Header *h) noexcept nogil:
     """Whether this is a batch of a known level, and long enough for its count."""
-    if size < HEADER_BYTES or batch[0] < 1 or batch[0] > FORMAT_LEVEL or batch[1] or batch[2] or batch[3]:
+    if size < HEADER_BYTES or batch[0] < FIRST_FORMAT_LEVEL or batch[0] > FORMAT_LEVEL or batch[1] or batch[2] or batch[3]:
         return False
     h.count = <uint32_t>little_endian(batch + 4, 4)
     h.epoch = little_endian(batch + 8, 8)

@@ -43,7 +43,8 @@ cdef bint read_head(Loading *g) noexcept nogil:
         return False
     if magic.size != MAGIC_BYTES or memcmp(magic.at, MAGIC, MAGIC_BYTES) != 0:
         return False
-    if not (read_limited(c, &level, FORMAT_LEVEL) and level >= 1 and read_uint(c, &t.epoch) and read_limited(c, &time_ms, STAMP_MAX_MS)):
+    if not (read_limited(c, &level, FORMAT_LEVEL) and level >= FIRST_FORMAT_LEVEL
+            and read_uint(c, &t.epoch) and read_limited(c, &time_ms, STAMP_MAX_MS)):
         return False
     if not (read_limited(c, &t.next_token, TOKEN_MAX + 1) and t.next_token >= 1 and read_text(c, &cluster_id)):
         return False

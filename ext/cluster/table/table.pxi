@@ -76,7 +76,7 @@ cdef struct Table:
 
 cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nogil:
     memset(t, 0, sizeof(Table))
-    t.level = FORMAT_LEVEL
+    t.level = FIRST_FORMAT_LEVEL
     t.next_token = 1
     t.next_event = 1
     t.candidates_end = INT64_MAX

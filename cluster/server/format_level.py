@@ -1,0 +1,48 @@
+"""Raises the format level of the raft group as soon as all members can read a higher one."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from tenure.cluster.platform.ports import Handle
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.server.context import ServerContext
+
+logger = logging.getLogger(__name__)
+
+CHECK_S: Final = 1.0
+
+
+class LevelRaiser:
+    """Runs on the raft leader, and only while the group's level is below that of this release."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._timer: Handle | None = None
+
+    def check(self) -> None:
+        """Write batches at the group's level, and propose a higher one if every member is connected and reads it."""
+        context = self._context
+        self.stop()
+        level = context.batcher.queue.level = context.table.level
+        if level >= FORMAT_LEVEL:
+            return
+        self._timer = context.env.call_later(CHECK_S, self.check)
+        # A member that is down may come back with any release.
+        common = min(member["level"] or level for member in context.log.status()["members"])
+        if common > level:
+            context.batcher.submit(pack([int(Op.RAISE_LEVEL), common]), self._answered)
+
+    def _answered(self, reply: bytes) -> None:
+        context = self._context
+        if context.table.level > context.batcher.queue.level:
+            context.batcher.queue.level = context.table.level
+            logger.info("cluster.level_raised level=%d older releases cannot be members any more", context.table.level)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

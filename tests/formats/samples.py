@@ -1,0 +1,179 @@
+"""Makes samples of everything that tenure sends or stores, from fixed input. Each sample is a text with a name."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from tenure.cluster import backup
+from tenure.cluster._table import LeaseTable
+from tenure.cluster.client import CandidateInfo, arguments
+from tenure.cluster.client.completion import completion_key, completion_value
+from tenure.cluster.client.election.candidates import checked
+from tenure.cluster.client.handover import ExportedLease
+from tenure.cluster.client.schedules import Control, RunLog, control_key, log_key
+from tenure.cluster.embedded import LocalNode
+from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
+from tenure.cluster.net.secrets import Secrets
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.platform.ports import Hello, Welcome
+from tenure.cluster.protocol import codes, limits
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
+from tenure.cluster.raft import formats, messages
+from tenure.cluster.storage import journal_format, open_storage
+from tests.net.test_handshake import shake
+from tests.raft.lab import World
+from tests.server.test_retries import Client, turns
+
+Samples = Iterator[tuple[str, Any]]
+
+HERE = Path(__file__).parent
+ID, OTHER_ID = b"0123456789abcdef", b"fedcba9876543210"
+NOW_S = 1_800_000_000
+FIRST_TOKEN = NOW_S << 21
+TERMS = [60_000, 1, 0, 0, b"host:1", b'{"a":1}']
+REQUESTS: list[list[Any]] = [
+    [Op.PING],
+    [Op.ACQUIRE, ID, b"job", *TERMS],
+    [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER_ID, b"job", *TERMS]],
+    [Op.WAIT, 1_000, [int(Op.ACQUIRE), OTHER_ID, b"other", *TERMS]],
+    [Op.SESSION_OPEN, 60_000, b""],
+    [Op.RECORD_PUT, ID, b"key", b"value", b"job", FIRST_TOKEN, None, None],
+    [Op.CANDIDATE_REGISTER, b"job", b"host:1", 60_000, b"info"],
+    [Op.CANDIDATE_REFRESH_ALL, [b"job", b"other"], b"host:1", 60_000],
+    [Op.STATE, b"job", True],
+    [Op.LEASES, b"", b"", 0, 10],
+    [Op.RECORD_GET, b"key"],
+    [Op.RECORD_GET, b"missing"],
+    [Op.RECORDS, b"", b"", 10],
+    [Op.RECORD_WATCH, ID, b"", FIRST_TOKEN],
+    [Op.CANDIDATES, b"job"],
+    [Op.CLIENT_ENDED, OTHER_ID],
+    [Op.NODE_ENDED, OTHER_ID],
+    [Op.WATCH, ID, b"", 0, True],
+    [Op.EVENTS, b"", 0, True],
+    [Op.CANCEL, ID],
+]
+
+
+class FixedEnv(RealEnv):
+    """Its clocks stand still, and its random bytes are always the same."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop)
+        vars(self).update(clock=lambda: 1.0, wall=lambda: float(NOW_S), entropy=lambda size: b"r" * size)
+
+
+def stored_path(level: int) -> Path:
+    return HERE / f"level-{level}.json"
+
+
+def stored(level: int) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(stored_path(level).read_text())
+    return found
+
+
+def definitions() -> Samples:
+    for enum in (codes.Op, codes.Status, codes.Limit, codes.Outcome, codes.Event, codes.Push, codes.RowFlag):
+        yield from ((f"{enum.__name__} {member.name}", member.value) for member in enum)
+    for code, names in ARGUMENTS.items():
+        yield f"arguments of {code.name}", [list(FIELDS[name]) for name in names]
+    # They decide what the table answers, and no script reaches them.
+    for name in (*codes.Limit.__members__, "SWEEP_MAX_PER_BATCH", "RECORD_WRITES_KEPT", "STAMP_MAX_MS", "CLIENT_KEY_BYTES"):
+        yield name, getattr(limits, name)
+
+
+def table(scripts: list[list[str]]) -> Samples:
+    """For each script of batches: a checksum of all replies, events and states, and the last state."""
+    for number, script in enumerate(scripts):
+        machine, seen = LeaseTable(), hashlib.sha256()
+        for batch in script:
+            seen.update(pack([*machine.apply(bytes.fromhex(batch)), machine.snapshot()]))
+        yield f"answers of the table to script {number}", seen.hexdigest()
+        yield f"snapshot of the table after script {number}", machine.snapshot()
+
+
+def handshake(level: int) -> Samples:
+    dialer = DialerHandshake(Hello("client", "host:1", ID, level=level), b"secret", b"d" * 32)
+    node, welcome = Hello("peer", "node:1", OTHER_ID, ID, {"a": 1}, level), Welcome("node:1", ID, 7, "node:2")
+    acceptor = AcceptorHandshake(node, Secrets.of(b"secret"), b"a" * 32, lambda hello: None, lambda hello: welcome)
+    yield from zip(("hello", "challenge", "proof", "welcome"), shake(dialer, acceptor), strict=True)
+    yield from ((f"type of {key} in a peer's hello", type(value).__name__) for key, value in World()["A"].raft.hello_info().items())
+
+
+def raft() -> Samples:
+    yield "append", messages.append_frame(1, 2.5, 3, 4, 5, [(6, b"command")])
+    yield "ack", messages.ack_frame(1, 2.5, 3, True, False)
+    fields: dict[str, list[Any]] = {
+        "PIECE": [1, 2.5, 3, 4, 5, 6, 7, 8, b"data"], "PIECE_ACK": [1, 2.5, 3, 4, 5, True], "REQUEST_VOTE": [1, 2, 3, True], "VOTE": [1],
+        "TIMEOUT_NOW": [1], "PRE_VOTE": [1, 2, 3, 4], "PRE_GRANT": [1, 2], "ADMIT": [1, 2], "LEADER_ENDED": [1],
+    }  # fmt: skip
+    for kind, values in fields.items():
+        yield kind, messages.encode(*messages.decode(pack([getattr(messages, kind), *values])))
+    yield "list of members", formats.encode_member_list(["b:1", "a:1"], ID)
+    yield "snapshot of the log", formats.encode_snapshot(1, 2, ["a:1"], b"state")[:]
+    yield "backup", backup.encode(backup.Backup(ID, 1, "a:1", 2, 3, ("a:1",), b"state"))
+    header = journal_format.Header(1, 2, 3, 4, 5, b"mark", 6)
+    for kind in ("ENTRY", "CUT", "HEAD", "RESET", "SEAL"):
+        yield f"journal record {kind}", journal_format.encode_record(header, 7, getattr(journal_format, kind), 8, 9, 10, b"data")
+    yield "entries of a reset", journal_format.encode_entries([(b"command", 1, 2)])
+
+
+def own_records() -> Samples:
+    yield "keys", [log_key("job"), control_key("job"), completion_key("job")]
+    yield "runs of a schedule", RunLog().begin(1_000, 2_000, "host:1", 3).end(4_000, "completed").begin(5_000, 6_000, "host:2", 7).encode()
+    yield "control of a schedule", Control(True, 1_000, 2).encode()
+    yield "completion of once", completion_value("host:1")
+    yield "metadata", arguments.metadata({"a": [1, "é"]})
+    yield "candidate", checked(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
+    yield "exported lease", ExportedLease(b"job", ID, 1, 2, b"host:1", 3, True).encode()
+
+
+async def replies(env: FixedEnv) -> dict[str, Any]:
+    node = LocalNode(env)
+    try:
+        await turns()
+        client = await Client(node, ID).open()
+        found: dict[str, Any] = {}
+        for number, (code, *values) in enumerate(REQUESTS):
+            found[f"reply {number} to {code.name}"] = pack(await client.answer(client.ask([int(code), *values])))
+        return found
+    finally:
+        node.close()
+
+
+async def data_directory(env: FixedEnv) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as directory:
+        storage = open_storage(env, directory, "process", segment_bytes=4096)
+        storage.meta.save(term=2, voted_for="a:1", cluster_id=ID, formed={"a:1": ID}, joined=True, no_vote_through=1, member_since=1)
+        storage.journal.add(b"command", 1, 2)
+        saved = asyncio.get_running_loop().create_future()
+        storage.snapshots.save(1, 2, b"state", saved.set_result)
+        assert await saved is None
+        storage.close()
+        return _files(directory)
+
+
+def _files(directory: str) -> dict[str, Any]:
+    return {f"file {path.name}": path.read_bytes().rstrip(b"\0") for path in sorted(Path(directory).iterdir())}
+
+
+async def _of_a_node() -> dict[str, Any]:
+    env = FixedEnv(asyncio.get_running_loop())
+    try:
+        return await replies(env) | await data_directory(env)
+    finally:
+        env.close()
+
+
+def make(level: int, scripts: list[list[str]]) -> dict[str, Any]:
+    """All samples, as this release writes them in a raft group of that level."""
+    found = dict([*definitions(), *table(scripts), *handshake(level), *raft(), *own_records()]) | asyncio.run(_of_a_node())
+    return {name: value.hex() if isinstance(value, bytes) else value for name, value in found.items()}

@@ -1,0 +1,113 @@
+"""Two releases meet, as real processes: they work together, or both say why not."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.testing import NodeGroup, NodeProcess
+from tests.house import ROOT
+from tests.support import eventually
+
+pytestmark = pytest.mark.shows("J3")
+
+WITHIN_S = 30.0
+
+
+@pytest.mark.parametrize("role", ["peer", "client"])
+def test_older_protocol_is_refused_with_advice_on_both_sides(role: str, tmp_path: Path) -> None:
+    with NodeGroup(tmp_path, 1) as group:
+        (node,) = group.nodes
+        host, port = node.address.split(":")
+        with socket.create_connection((host, int(port)), WITHIN_S) as old, old.makefile("rb") as answer:
+            old.sendall(frame(pack(["tenure", 1, role, b"", "127.0.0.1:1", b"I" * 16, b"N" * 32, {}])))
+            kind, code, text = unpack(answer.read(int.from_bytes(answer.read(4), "big")))
+        assert (kind, code) == ("error", "version")
+        assert "update the side with the lower version" in text
+        eventually(lambda: text in node.log(), WITHIN_S, "the node logs the same")
+
+
+def build_next_release(directory: Path) -> dict[str, str]:
+    """Build this source with one more format level. Returns the environment of its processes."""
+    for folder in ("cluster", "ext", "src"):
+        shutil.copytree(ROOT / folder, directory / folder, symlinks=True, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+    for file in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / file, directory)
+    limits = directory / "cluster/protocol/limits.py"
+    limits.write_text(limits.read_text().replace(f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"))
+    command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
+    subprocess.run(command, cwd=directory, env={**os.environ, "CFLAGS": "-O0"}, check=True)
+    return {"PYTHONPATH": str(directory / "src")}
+
+
+class Update:
+    """A raft group that is updated, and a client of this release that holds a lease all the time."""
+
+    def __init__(self, group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+        self._group = group
+        self._coordinator = coordinator
+        self._token = 0
+
+    def restart(self, node: NodeProcess, environ: dict[str, str]) -> None:
+        node.environ = environ
+        node.restart()
+        self._group.wait_ready()
+
+    def level_with_leader(self, node: NodeProcess) -> int:
+        """Let this node lead and grant a name. Returns the level of the group."""
+        coordinator = self._coordinator
+
+        def has_caught_up() -> bool:
+            return any(each.node_id == node.address and each.connected and each.voter for each in coordinator.members.list())
+
+        eventually(has_caught_up, WITHIN_S, f"{node.address} is back")
+        coordinator.transfer_leadership(node.address)
+        assert coordinator.acquire("held") is None
+        lease = coordinator.acquire("job")
+        assert lease is not None
+        assert lease.token > self._token
+        self._token = lease.token
+        lease.release()
+        return coordinator.status().format_level
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
+    newer = build_next_release(tmp_path / "next")
+    with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, role="admin", timeout=WITHIN_S) as coordinator:
+        first, second, last = group.nodes
+        update = Update(group, coordinator)
+        held = coordinator.acquire("held", lease_time=60, auto_extend=True)
+        assert held is not None
+        update.restart(first, newer)
+        update.restart(second, newer)
+        assert [update.level_with_leader(node) for node in (last, second, first)] == [FORMAT_LEVEL] * 3
+        # A member that is down holds the level, so you can still go back.
+        last.kill()
+        assert update.level_with_leader(second) == FORMAT_LEVEL
+        update.restart(last, {})
+        update.restart(second, {})
+        assert update.level_with_leader(second) == FORMAT_LEVEL
+        update.restart(second, newer)
+        update.restart(last, newer)
+        eventually(lambda: coordinator.status().format_level == FORMAT_LEVEL + 1, WITHIN_S, "the level rises")
+        assert [update.level_with_leader(node) for node in (first, last, second)] == [FORMAT_LEVEL + 1] * 3
+
+        last.kill()
+        shutil.rmtree(last.data_dir)
+        update.restart(last, {})
+        advice = f"writes {FORMAT_LEVEL + 1}: update {last.address}"
+        eventually(lambda: all(advice in node.log() for node in group.nodes), WITHIN_S, "all nodes say what to do")
+        update.restart(last, newer)
+        assert update.level_with_leader(last) == FORMAT_LEVEL + 1
+        assert held.release()
