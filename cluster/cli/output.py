@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
+import math
 import os
 import sys
 import time
@@ -116,7 +117,9 @@ def emit_json(value: Any) -> None:
 
 
 def plain(value: Any) -> Any:
-    """Convert the client's values for JSON: dataclasses to objects, bytes to hex, times to ISO 8601."""
+    """Convert the client's values for JSON: dataclasses to objects, bytes to hex, times to ISO 8601, NaN and infinity to None."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, (bytes, bytearray)):

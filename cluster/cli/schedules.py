@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from tenure.cluster.cli.options import CLIENT, JSON, Action, Option, Parser, open_coordinator
-from tenure.cluster.cli.output import duration, emit, emit_json, moment, plain, table, yes_no
+from tenure.cluster.cli.output import background_stderr, duration, emit, emit_json, moment, plain, table, yes_no
+from tenure.cluster.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.client import ScheduledRun
@@ -52,7 +53,12 @@ def _declare_list(parser: Parser) -> None:
 def _list(args: argparse.Namespace) -> int:
     with open_coordinator(args) as coordinator:
         schedules = coordinator.schedules
-        states = [schedules.state(name) for name in schedules.names(args.prefix)]
+        states = []
+        for name in schedules.names(args.prefix):
+            try:
+                states.append(schedules.state(name))
+            except UsageError as error:
+                background_stderr.write(f"tenure: {name} is left out: {error.detail}\n")
     if args.json:
         emit_json({"schedules": plain(states)})
         return 0

@@ -17,6 +17,7 @@ from tenure.cluster.protocol.limits import (
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,
+    METADATA_DEPTH_MAX,
     METADATA_MAX_BYTES,
     NODE_ID_MAX_BYTES,
     RECORD_VALUE_MAX_BYTES,
@@ -32,6 +33,8 @@ _NAME_RULE: Final = "use 1 to 255 characters of A-Z a-z 0-9 _ - : . / and begin 
 WAIT_MAX_MS: Final = WAIT_MAX_S * 1000
 TIMEOUT_MIN_S: Final = 0.001
 TIMEOUT_MAX_S: Final = 24 * 3600.0
+
+_METADATA_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 
 class AcquireSpec(NamedTuple):
@@ -195,8 +198,7 @@ def metadata(value: object) -> bytes:
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise UsageError("metadata must be a mapping with str keys", "values may be anything that JSON can say")
     try:
-        text = json.dumps(dict(value), ensure_ascii=False, separators=(",", ":"), allow_nan=False)
-        data = text.encode("utf-8")
+        data = _metadata_json(dict(value))
     except (TypeError, ValueError, RecursionError) as error:
         if type(error).__module__ != "builtins":
             raise  # Not from ``json``: a signal handler may have raised it.
@@ -207,14 +209,29 @@ def metadata(value: object) -> bytes:
 
 
 def read_metadata(data: bytes) -> dict[str, Any]:
-    """Read what ``metadata`` wrote. Anything else that is no JSON mapping reads as empty."""
+    """Read what ``metadata`` wrote. Anything that it would refuse reads as empty: any client can store any bytes."""
     if not data:
         return {}
     try:
         value = json.loads(data)
+        _metadata_json(value)
     except (ValueError, RecursionError):
         return {}
     return value if isinstance(value, dict) else {}
+
+
+def _metadata_json(value: object) -> bytes:
+    """Raises TypeError, ValueError or RecursionError for a value that not every reader of JSON can take."""
+    data = _METADATA_ENCODER.encode(value).encode("utf-8")
+    if data.count(b"[") + data.count(b"{") > METADATA_DEPTH_MAX and _depth(value) > METADATA_DEPTH_MAX:
+        raise ValueError(f"it is nested deeper than {METADATA_DEPTH_MAX}")
+    return data
+
+
+def _depth(value: object) -> int:
+    if not isinstance(value, (dict, list, tuple)):
+        return 0
+    return 1 + max(map(_depth, value.values() if isinstance(value, dict) else value), default=0)
 
 
 def acquire_spec(

@@ -11,8 +11,9 @@ import json
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta, timezone
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
+from tenure.cluster._wire import is_valid_name
 from tenure.cluster.client import arguments, operations
 from tenure.cluster.client.client import AsyncVerbs, Clients, Verbs
 from tenure.cluster.client.records import AsyncRecords, Records
@@ -22,6 +23,7 @@ from tenure.cluster.errors import UsageError, VersionConflictError
 Outcome = Literal["completed", "failed"]
 RUNS_KEPT: Final = 20
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_UNREADABLE: Final = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 
 
 def log_key(name: str) -> str:
@@ -36,7 +38,8 @@ KEYS: Final = (log_key, control_key)
 
 
 def _names(keys: Iterable[str]) -> list[str]:
-    return sorted({key[len(log_key("")) :] for key in keys})
+    names = {key[len(log_key("")) :] for key in keys}
+    return sorted(name for name in names if is_valid_name(name.encode()))
 
 
 def at(ms: int) -> datetime:
@@ -91,11 +94,11 @@ class RunLog:
                 # Earlier checkouts wrote nothing else.
                 return cls(found)
             runs = [
-                ScheduledRun(at(due), at(began), None if ended is None else at(ended), outcome, node_id, token)
+                ScheduledRun(at(due), at(began), None if ended is None else at(ended), _text(outcome), _text(node_id), int(token))
                 for due, began, ended, outcome, node_id, token in found["runs"]
             ]
             return cls(int(found["last"]), tuple(runs))
-        except (ValueError, TypeError, LookupError):
+        except _UNREADABLE:
             raise _foreign(log_key(name)) from None
 
     def encode(self) -> bytes:
@@ -124,9 +127,14 @@ class Control:
 
     @classmethod
     def read(cls, name: str, record: Record | None) -> Control:
+        if record is None:
+            return cls()
         try:
-            return cls() if record is None else cls(**json.loads(record.value))
-        except (ValueError, TypeError):
+            # A later release may add keys.
+            found = json.loads(record.value)
+            run_after = found["run_after"]
+            return cls(bool(found["paused"]), int(found["resumed_ms"]), None if run_after is None else int(run_after))
+        except _UNREADABLE:
             raise _foreign(control_key(name)) from None
 
     def encode(self) -> bytes:
@@ -139,6 +147,11 @@ class Control:
 
 def token_of(record: Record | None) -> int:
     return 0 if record is None else record.token or 0
+
+
+def _text(value: Any) -> Any:
+    """Raises TypeError or ValueError unless this is text that can be shown."""
+    return str.encode(value).decode()
 
 
 def _foreign(key: str) -> UsageError:

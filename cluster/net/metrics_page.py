@@ -12,7 +12,8 @@ from tenure.cluster.platform.ports import Env, Handle, Listener
 
 REQUEST_MAX_BYTES: Final = 8 << 10
 REQUEST_TIMEOUT_S: Final = 10.0
-SCRAPERS_MAX: Final = 16
+# One more closes the oldest, so silent connections cannot keep a probe out.
+SCRAPERS_MAX: Final = 128
 
 
 class MetricsPage:
@@ -22,12 +23,20 @@ class MetricsPage:
         self.env = env
         self._text = text
         self._ready = ready
-        self.open: set[Scrape] = set()
+        self.open: dict[Scrape, None] = {}
         self._listener: Listener | None = None
 
     async def listen(self, address: Address) -> None:
         """Raises UsageError if the address cannot be used."""
-        self._listener = await open_listener(self.env, address, lambda: Scrape(self), lambda: False)
+        self._listener = await open_listener(self.env, address, lambda: Scrape(self), self.close_oldest)
+
+    def close_oldest(self) -> bool:
+        """Returns False if no connection is open."""
+        oldest = next(iter(self.open), None)
+        if oldest is not None:
+            del self.open[oldest]
+            oldest.transport.abort()
+        return oldest is not None
 
     def answer(self, path: bytes) -> tuple[str, str]:
         """Return the status line's end and the body."""
@@ -58,12 +67,12 @@ class Scrape(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         self._timer = self._page.env.call_later(REQUEST_TIMEOUT_S, self.transport.abort)
         if len(self._page.open) >= SCRAPERS_MAX:
-            self.transport.abort()
-        self._page.open.add(self)
+            self._page.close_oldest()
+        self._page.open[self] = None
 
     def connection_lost(self, error: Exception | None) -> None:
         self._timer.cancel()
-        self._page.open.discard(self)
+        self._page.open.pop(self, None)
 
     def data_received(self, data: bytes) -> None:
         if self.transport.is_closing():

@@ -20,7 +20,7 @@ from tenure.web.snapshots import Snapshots
 with extra("web"):
     from starlette.applications import Starlette
     from starlette.exceptions import HTTPException
-    from starlette.requests import Request
+    from starlette.requests import ClientDisconnect, Request
     from starlette.responses import JSONResponse, RedirectResponse, Response, StreamingResponse
     from starlette.routing import Route
 
@@ -159,7 +159,7 @@ class _Application:
             {**plain(info), "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()}}
             for info in candidates
         ]
-        return JSONResponse({"state": plain(state), "history": plain(history), "candidates": scored})
+        return JSONResponse({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
 
     async def _events(self, request: Request) -> Response:
         """Events as they happen, as a stream for ``EventSource``. ``?after=N`` begins after the event N."""
@@ -207,7 +207,7 @@ class _Application:
 async def _body(request: Request, **fields: type) -> dict[str, Any]:
     try:
         found = await request.json()
-    except ValueError:
+    except (ValueError, RecursionError, ClientDisconnect):
         found = None
     if not isinstance(found, dict) or any(type(found.get(name)) is not kind for name, kind in fields.items()):
         raise HTTPException(400, "send JSON with " + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items()))

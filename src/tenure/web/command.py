@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from tenure._extras import extra
 from tenure.cluster.cli.options import CLIENT, Option, Parser, open_coordinator
 from tenure.cluster.cli.output import BackgroundWriter
 from tenure.cluster.platform.address import Address
 from tenure.web.application import app
+from tenure.web.server import serve
 
 DESCRIPTION = """
 Serve a page that shows the members of the raft group, who holds what, and the history of each name. With an admin password the page can
@@ -36,10 +36,8 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    with extra("web"):
-        import uvicorn
     with open_coordinator(args, admin=bool(args.admin_password)) as coordinator:
         page = app(coordinator, viewer_password=args.viewer_password, admin_password=args.admin_password, insecure=args.insecure)
         BackgroundWriter("stdout").write(f"tenure: the page is http://{args.listen}\n")
-        uvicorn.run(page, host=args.listen.host, port=args.listen.port, log_level=args.log_level, access_log=False)
+        serve(page, args.listen, args.log_level)
     return 0

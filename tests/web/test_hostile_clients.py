@@ -1,0 +1,161 @@
+"""No client and no stranger keeps a server of ours from answering the others, or from ending."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.cluster.client.operations import Operation, nothing
+from tenure.cluster.net.handshake import DialerHandshake
+from tenure.cluster.net.metrics_page import SCRAPERS_MAX
+from tenure.cluster.platform.ports import Hello
+from tenure.cluster.platform.sockets import allow_descriptors
+from tenure.cluster.protocol.codec import frame, pack
+from tenure.cluster.protocol.codes import Op
+from tenure.testing import NodeGroup
+from tests.cli import support_cli
+from tests.support import eventually
+from tests.support_cluster import free_ports
+
+pytest.importorskip("uvicorn")
+
+WITHIN_S = 20.0
+ENDS_WITHIN_S = 8.0
+METADATA = [
+    b'{"a":NaN}', b'{"a":1e999}', b'{"worker_version":"\\ud800"}', b'{"\\udfff":1}', b'{"a":' + b"[" * 700 + b"]" * 700 + b"}", b"\xff",
+]  # fmt: skip
+RECORDS = [
+    b"no JSON", b"[" * 60_000, b'{"last":1e999,"runs":[]}', b'{"last":1,"runs":[[1e300,1,1,"failed","a",1]]}', b'{"paused":[NaN]}',
+    b'{"last":1,"runs":[[1,1,1,"failed","\\ud800",1]]}', b'{"last":1,"runs":[[1,1,1,"failed","a",NaN]]}',
+]  # fmt: skip
+
+
+def strict(text: str | bytes) -> Any:
+    return json.loads(text, parse_constant=pytest.fail)
+
+
+def get(port: int, path: str) -> bytes:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=WITHIN_S) as response:
+        body: bytes = response.read()
+        return body
+
+
+def answers(port: int, path: str) -> bool:
+    with suppress(OSError):
+        return bool(get(port, path))
+    return False
+
+
+def call(port: int, data: bytes) -> socket.socket:
+    """A connection that sends this, and then neither sends nor reads."""
+    connection = socket.create_connection(("127.0.0.1", port), WITHIN_S)
+    with suppress(ConnectionError):
+        connection.sendall(data)
+    return connection
+
+
+@contextmanager
+def page(group: NodeGroup, directory: Path) -> Iterator[tuple[int, subprocess.Popen[str]]]:
+    (port,) = free_ports(1)
+    arguments = ["web", "--connect", group.endpoints, "--listen", f"127.0.0.1:{port}", "--insecure", "--admin-password", "a"]
+    with support_cli.start(arguments, directory) as process:
+        try:
+            eventually(lambda: answers(port, "/readyz"), WITHIN_S, "the page answers")
+            yield port, process
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def metrics_port() -> int:
+    return free_ports(1)[0]
+
+
+@pytest.fixture
+def group(tmp_path: Path, metrics_port: int) -> Iterator[NodeGroup]:
+    options = ["--durability", "process", "--metrics", f"127.0.0.1:{metrics_port}", "--metrics-names", "job"]
+    with NodeGroup(tmp_path, 1, options) as started:
+        yield started
+
+
+@pytest.mark.shows("J26")
+def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: Path, metrics_port: int) -> None:
+    with tenure.connect(group.endpoints) as coordinator, page(group, tmp_path) as (port, _):
+        for number, metadata in enumerate(METADATA):
+            node_id = b'\xff\n"%d' % number
+            info = pack([float("inf"), 0, metadata]) if number else b"no msgpack"
+            for operation in (
+                (int(Op.ACQUIRE), bytes([number]) * 16, b"job", 60_000, 10, 0, 0, node_id, metadata),
+                (int(Op.CANDIDATE_REGISTER), b"job", node_id, 60_000, info),
+            ):
+                coordinator._client.ask(Operation("store", operation, nothing, changes=True))
+        for number, value in enumerate(RECORDS):
+            coordinator.records.put(f"schedule:log-{number}", value)
+            coordinator.records.put(f"schedule/control-{number}", value)
+        for key in ("schedule:", "schedule:/", "schedule/"):
+            coordinator.records.put(key, b"{}")
+        coordinator.schedules.pause("real")
+
+        assert strict(get(port, "/api/leases"))["found"] == len(METADATA)
+        assert len(strict(get(port, "/api/name?name=job"))["candidates"]) == len(METADATA)
+        assert b'tenure_leading{name="job"} %d' % len(METADATA) in get(metrics_port, "/metrics")
+        for command, shown in (("leases", "job"), ("leases --history job", "job"), ("schedules list", "real")):
+            done = support_cli.tenure([*command.split(), "--connect", group.endpoints, "--json"], tmp_path)
+            assert done.returncode == 0, done.stderr
+            assert shown in str(strict(done.stdout))
+
+
+@pytest.mark.shows("J26")
+def test_silent_connections_do_not_block_metrics_and_probes(group: NodeGroup, metrics_port: int) -> None:
+    with ExitStack() as strangers:
+        for _ in range(SCRAPERS_MAX + 10):
+            strangers.enter_context(call(metrics_port, b"GET /"))
+        assert b"tenure_has_quorum 1" in get(metrics_port, "/metrics")
+        assert get(metrics_port, "/ready") == b"caught up\n"
+
+
+@pytest.mark.shows("J26")
+def test_page_closes_the_oldest_silent_connection_when_it_is_full(group: NodeGroup, tmp_path: Path) -> None:
+    from tenure.web.server import CONNECTIONS_MAX
+
+    allow_descriptors(2 * CONNECTIONS_MAX)
+    with page(group, tmp_path) as (port, _), ExitStack() as stack:
+        strangers = [stack.enter_context(call(port, b"GET /")) for _ in range(CONNECTIONS_MAX + 10)]
+        assert strict(get(port, "/readyz")) == {"ready": True}
+        with suppress(ConnectionResetError):
+            assert strangers[0].recv(1) == b""
+
+
+@pytest.mark.shows("J19")
+def test_servers_end_on_term_whatever_their_clients_do(group: NodeGroup, tmp_path: Path, metrics_port: int) -> None:
+    (node,) = group.nodes
+    node_port = int(node.address.split(":")[1])
+    hello = frame(DialerHandshake(Hello("client", "deaf", b"I" * 16), None, b"N" * 32).start()) + frame(pack([b""]))
+    post = b"POST /api/revoke HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YWRtaW46YQ==\r\nX-Tenure: 1\r\nContent-Length: 9\r\n\r\n{"
+    with page(group, tmp_path) as (port, process), ExitStack() as clients:
+        for data in (b"", b"GET /", post, b"GET /page.js HTTP/1.1\r\nHost: a\r\n\r\n" * 1000):
+            clients.enter_context(call(port, data))
+        stream = clients.enter_context(call(port, b"GET /api/events HTTP/1.1\r\nHost: a\r\n\r\n"))
+        assert stream.recv(12) == b"HTTP/1.1 200"
+        process.terminate()
+        assert "Traceback" not in process.communicate(timeout=ENDS_WITHIN_S)[1]
+
+        clients.enter_context(call(metrics_port, b"GET /"))
+        clients.enter_context(call(node_port, hello[:9]))
+        deaf = clients.enter_context(call(node_port, hello))
+        deaf.recv(1)
+        deaf.sendall(frame(pack([1, 0, [int(Op.STATUS)]])) * 10_000)
+        assert node.status() is not None
+        os.kill(node.pid, signal.SIGTERM)
+        eventually(lambda: not node.alive, ENDS_WITHIN_S, "the node ends")
