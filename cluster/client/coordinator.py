@@ -18,7 +18,6 @@ from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.schedules import AsyncSchedules, Schedules
 from tenure.cluster.client.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo
 from tenure.cluster.client.watch import AsyncWatch, Watch
-from tenure.cluster.errors import UsageError
 
 Self = TypeVar("Self", bound="Coordinator")
 
@@ -72,7 +71,6 @@ class Coordinator(CandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
-        same_max_leaders: bool = False,
         timeout: arguments.Seconds | None = None,
     ) -> Lease | None:
         """Get a lease on ``name``, or None if it is not granted within ``wait_time``.
@@ -88,7 +86,6 @@ class Coordinator(CandidateVerbs):
             auto_extend: renew the lease in the background until it is released or lost.
             metadata: a mapping that can be written as JSON, at most 4096 bytes. ``leases`` shows it.
             node_id: the name that people see for the holder. None: the coordinator's.
-            same_max_leaders: raise UsageError if a holder of ``name`` gave another ``max_leaders``. This costs two more requests.
             timeout: seconds to find out what happened, in addition to ``wait_time``. None: the coordinator's.
 
         Raises:
@@ -99,12 +96,8 @@ class Coordinator(CandidateVerbs):
         """
         client = self._client
         request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
-        if same_max_leaders is not False and arguments.flag(same_max_leaders, "same_max_leaders"):
-            _check_limit(name, max_leaders, self._ask(operations.limits(name), timeout))
         try:
             leases = client.run(request)
-            if same_max_leaders:
-                _check_limit(name, max_leaders, self._ask(operations.limits(name), timeout))
             # Made inside the ``try``: Ctrl-C may come until the very return.
             return None if leases is None else Lease(client, leases[0])
         except BaseException:
@@ -368,18 +361,13 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
-        same_max_leaders: bool = False,
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
         client = self._client
         request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
-        if same_max_leaders is not False and arguments.flag(same_max_leaders, "same_max_leaders"):
-            _check_limit(name, max_leaders, await self._ask(operations.limits(name), timeout))
         try:
             leases = await client.run_async(request)
-            if same_max_leaders:
-                _check_limit(name, max_leaders, await self._ask(operations.limits(name), timeout))
             return None if leases is None else AsyncLease(client, leases[0])
         except BaseException:
             client.dispatcher.post(request.give_up)
@@ -484,15 +472,6 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             self._blocking._close_soon(CLOSE_LIMIT_S)
         else:
             await self.close()
-
-
-def _check_limit(name: str, max_leaders: int, found: set[int]) -> None:
-    """``found``: what the holders of ``name`` gave. Raises UsageError if one of them differs."""
-    if others := found - {max_leaders}:
-        raise UsageError(
-            f"max_leaders={max_leaders} leaders for {name!r}, but a holder gave {min(others)}",
-            "give the same number everywhere: the smallest counts",
-        )
 
 
 def _resumption(client: Client, text: object, timeout: object) -> ResumeRequest:

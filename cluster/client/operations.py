@@ -19,7 +19,6 @@ from tenure.cluster.client.values import (
     group_state,
     leader_state,
     lease_page,
-    lease_rows,
     member_infos,
 )
 from tenure.cluster.client.watch_events import position
@@ -124,12 +123,6 @@ def leader_group(name: str, consistent: object, wall: Callable[[], float]) -> Op
 def _state(name: str, consistent: object, read: Callable[[Reply], T]) -> Operation[T]:
     frame = (int(Op.STATE), arguments.name(name), arguments.flag(consistent, "consistent"))
     return Operation(f"state of {name!r}", frame, read)
-
-
-def limits(name: str) -> Operation[set[int]]:
-    """The ``max_leaders`` that the holders of a name gave."""
-    frame = (int(Op.STATE), arguments.name(name), False)
-    return Operation(f"max_leaders of {name!r}", frame, lambda reply: {row.max_leaders for row in lease_rows(reply[2])})
 
 
 def revoke(name: object, slot: object, force: object) -> Operation[int]:

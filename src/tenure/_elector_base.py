@@ -66,9 +66,7 @@ class ElectorBase(Generic[Opt]):
     def options(self, options: Opt) -> None:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
-        agreed = {"same_max_leaders": True} if isinstance(options, GroupElectionOptions) and options.same_max_leaders else {}
         self._arguments = {
-            **agreed,
             "lease_time": options.lease_time,
             "wait_time": options.wait_time,
             "max_leaders": options.max_leaders if isinstance(options, GroupElectionOptions) else 1,

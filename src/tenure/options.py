@@ -64,7 +64,6 @@ class GroupElectionOptions:
 
     Args:
         max_leaders: how many may lead at once, one per slot, 1 to 1024. If callers differ, the smallest number counts.
-        same_max_leaders: raise UsageError at a run if a leader of the name has another ``max_leaders``. This costs two more requests.
 
     Raises:
         UsageError: a bad value. The message names the field, the value and the unit.
@@ -81,11 +80,9 @@ class GroupElectionOptions:
     auto_extend: bool = False
     on_lost: OnLost | None = None
     worker_version: str | None = None
-    same_max_leaders: bool = False
 
     def __post_init__(self) -> None:
         arguments.max_leaders(self.max_leaders)
-        arguments.flag(self.same_max_leaders, "same_max_leaders")
         _settle(self)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import Elected, GroupElectionOptions, Skipped, UsageError
+from tenure import Elected, GroupElectionOptions, Skipped
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Call, Form, Work
 from tests.support import eventually
@@ -91,19 +91,6 @@ def test_the_smallest_limit_counts_where_callers_differ(ways: Coordinators, form
     state = ways.one.group_state(name, consistent=True)
     assert (state.max_leaders, state.active_count, state.available_slots) == (1, 1, 0)
     ended(alone)
-
-
-def test_callers_who_differ_get_an_error_if_they_ask_for_one(ways: Coordinators, form: Form, name: str) -> None:
-    holder = form.verb(ways.one, "acquire", name, max_leaders=3, same_max_leaders=True)
-    for limit in (1, 2, 4):
-        with pytest.raises(UsageError, match=f"max_leaders={limit} .*{name}.* gave 3"):
-            form.verb(ways.other, "acquire", name, max_leaders=limit, wait_time=20, same_max_leaders=True)
-    with pytest.raises(UsageError, match="max_leaders=5"):
-        form.run(ways.other, name, Work(), max_leaders=5, same_max_leaders=True)
-    second = form.verb(ways.other, "acquire", name, max_leaders=3, same_max_leaders=True)
-    assert second.slot == 1
-    for lease in (holder, second):
-        form.on(lease, "release")
 
 
 @pytest.mark.shows("F1")
