@@ -149,7 +149,7 @@ async function showName(name) {
     get("history").replaceChildren(...answer.history.map(describe));
     get("candidates").replaceChildren(...(answer.candidates.length ? [element("h3", "Candidates")] : []), ...answer.candidates.map((each) => {
       const line = element("p", each.node_id);
-      const scores = Object.entries(each.scores).map(([title, score]) => `${title.replace("_", " ")} ${Number(score.toFixed(2))}`);
+      const scores = Object.entries(each.scores).map(([title, score]) => `${title.replace("_", " ")} ${score === null ? "-" : +score.toFixed(2)}`);
       line.append(element("small", ` ${scores.join(", ")} · rank ${each.rank}, ${each.success_count} succeeded, ${each.failure_count} failed`));
       return line;
     }));
