@@ -1,8 +1,13 @@
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, final
+from typing import Any, Final, final
 
 from typing_extensions import disjoint_base
 
+ENTRY: Final[int]
+RECORD_BYTES: Final[int]
+
+def encode_record(header: Any, position: int, kind: int, index: int, term: int, settled: int, data: bytes) -> bytes: ...
+def record_fields(header: Any, position: int, data: bytes, offset: int, limit: int) -> tuple[int, int, int, int, bytes] | None: ...
 def decode(payload: bytes) -> list[Any]: ...
 def append_frame(
     term: int, sent: float, prev_index: int, prev_term: int, commit: int, entries: Sequence[tuple[int, bytes]]

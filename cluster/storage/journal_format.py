@@ -5,7 +5,7 @@ contains the position of its first record. Every record contains ``settled``: al
 was made. This tells damage from a torn tail (see ``replay``).
 
 A record's checksum starts from the segment's secret seed and the record's own position. So a record at another place is never valid, and
-neither are bytes that a client put into a command.
+neither are bytes that a client put into a command. ``ext/cluster/_journal_record.pxi`` writes and reads the bytes of a record.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from typing import Final
 
+from tenure.cluster import _peer
+
 Entry = tuple[bytes, int, int]
 """(command, index, term), as the engine keeps it."""
 
 MAGIC: Final = b"TENUREJ\n"
 VERSION: Final = 1
 HEADER_BYTES: Final = 64
-RECORD_BYTES: Final = 40
+RECORD_BYTES: Final = _peer.RECORD_BYTES
 
-ENTRY: Final = 1  # index, term, and the command as data
+ENTRY: Final = _peer.ENTRY  # index, term, and the command as data
 CUT: Final = 2  # every entry from this index on is gone
 HEAD: Final = 3  # every entry below this index is gone
 RESET: Final = 4  # the whole log is replaced by the entries in data: one record, so that it happens whole or not at all
@@ -33,10 +35,7 @@ _KINDS: Final = frozenset((ENTRY, CUT, HEAD, RESET, SEAL))
 
 _HEADER = struct.Struct("<8sHHQQQQQ4sI")
 _CRC = struct.Struct("<I")
-_FRONT = struct.Struct("<4sI")
-_BODY = struct.Struct("<IB3xQQQ")
 _NESTED = struct.Struct("<QQI")
-_MASK = 0xFFFF_FFFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,28 +91,13 @@ class JournalRecord:
         return RECORD_BYTES + len(self.data)
 
 
-def encode_record(header: Header, position: int, kind: int, index: int, term: int, settled: int, data: bytes) -> bytes:
-    body = _BODY.pack(len(data), kind, index, term, settled)
-    crc = zlib.crc32(data, zlib.crc32(body, (header.seed + position) & _MASK))
-    return b"%b%b%b" % (_FRONT.pack(header.mark, crc), body, data)
+encode_record: Final = _peer.encode_record
 
 
 def decode_record(header: Header, data: bytes, offset: int, limit: int) -> JournalRecord | None:
     """Return the record at ``offset`` of a segment file, or None if no valid one ends at or before ``limit``."""
-    if limit - offset < RECORD_BYTES:
-        return None
-    mark, crc = _FRONT.unpack_from(data, offset)
-    if mark != header.mark:
-        return None
-    start = offset + _FRONT.size
-    size, kind, index, term, settled = _BODY.unpack_from(data, start)
-    end = offset + RECORD_BYTES + size
-    if end > limit or kind not in _KINDS:
-        return None
-    # The body and the data are adjacent, so one pass gives the checksum that encode_record makes in two.
-    if zlib.crc32(memoryview(data)[start:end], (header.seed + position_of(header, offset)) & _MASK) != crc:
-        return None
-    return JournalRecord(kind, index, term, settled, data[offset + RECORD_BYTES : end])
+    fields = _peer.record_fields(header, position_of(header, offset), data, offset, limit)
+    return JournalRecord(*fields) if fields is not None and fields[0] in _KINDS else None
 
 
 def position_of(header: Header, offset: int) -> int:

@@ -1,58 +1,5 @@
 # The ordinary way of an entry into the journal and onto the disk. Included by _peer.pyx.
 
-cdef enum:
-    ENTRY_RECORD = 1
-    RECORD_BYTES = 40
-    SHORT_RECORD_BYTES = 512    # up to here, the way to zlib takes longer than the checksum
-
-cdef uint32_t crc_of_byte[256]
-
-
-cdef void init_crc_of_byte() noexcept:
-    cdef uint32_t byte
-    cdef uint32_t crc
-    for byte in range(256):
-        crc = byte
-        for _ in range(8):
-            crc = (crc >> 1) ^ (0xedb88320U if crc & 1 else 0U)
-        crc_of_byte[byte] = crc
-
-
-init_crc_of_byte()
-
-
-cdef uint32_t checksum(const uint8_t *at, Py_ssize_t size, uint32_t seed) except? 0:
-    """``zlib.crc32``."""
-    if size > SHORT_RECORD_BYTES:
-        return crc32(PyMemoryView_FromMemory(<char *>at, size, PyBUF_READ), seed)
-    cdef uint32_t crc = ~seed
-    cdef Py_ssize_t i
-    for i in range(size):
-        crc = crc_of_byte[(crc ^ at[i]) & 0xff] ^ (crc >> 8)
-    return ~crc
-
-
-cdef inline uint8_t *write_little(uint8_t *at, uint64_t value, int width) noexcept nogil:
-    """A little-endian number. Returns the byte behind it."""
-    cdef int i
-    for i in range(width):
-        at[i] = <uint8_t>(value >> (8 * i))
-    return at + width
-
-
-cdef bytes entry_record(object header, uint64_t position, uint64_t index, uint64_t term, uint64_t settled, bytes command):
-    """As ``journal_format.encode_record``."""
-    cdef Py_ssize_t size = PyBytes_GET_SIZE(command)
-    cdef bytes record = PyBytes_FromStringAndSize(NULL, RECORD_BYTES + size)
-    cdef uint8_t *start = <uint8_t *>PyBytes_AS_STRING(record)
-    cdef uint8_t *at = write_little(start + 8, <uint64_t>size, 4)
-    at = write_little(write_little(write_little(write_little(at, ENTRY_RECORD, 4), index, 8), term, 8), settled, 8)
-    memcpy(at, PyBytes_AS_STRING(command), size)
-    cdef uint32_t seed = <uint32_t>(<uint64_t>header.seed + position)
-    memcpy(start, PyBytes_AS_STRING(<bytes>header.mark), 4)
-    write_little(start + 4, checksum(start + 8, RECORD_BYTES - 8 + size, seed), 4)
-    return record
-
 
 @cython.final
 @cython.internal
@@ -82,7 +29,7 @@ cdef class OrdinaryJournal:
 
         Unless ``synced``, the entry is then durable. Raises OSError as ``flush`` does.
         """
-        cdef uint64_t size = RECORD_BYTES + PyBytes_GET_SIZE(command)
+        cdef uint64_t size = HEAD_BYTES + PyBytes_GET_SIZE(command)
         if self._disk is None:
             return False
         disk = self._disk
@@ -95,7 +42,7 @@ cdef class OrdinaryJournal:
             return False
         cdef uint64_t position = disk.end
         settled = disk.settled
-        record = entry_record(header, position, index, term, settled, command)
+        record = encode_record(header, position, ENTRY_KIND, index, term, settled, command)
         segment.used = used + size
         disk.next_index = index + 1
         disk._proven = settled

@@ -200,5 +200,6 @@ cpdef bytes ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, b
 
 
 include "_raft_fields.pxi"
+include "_journal_record.pxi"
 include "_ordinary_journal.pxi"
 include "_ordinary.pxi"

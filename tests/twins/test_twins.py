@@ -1,0 +1,77 @@
+"""The compiled twins in a node stay in step with the Python code that they stand for."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import json
+import re
+from functools import cache
+
+import pytest
+
+from tenure.cluster import _peer, _wire
+from tenure.cluster.raft.follower import FollowerLog
+from tenure.cluster.raft.node import RaftNode
+from tenure.cluster.server.connections import ClientConnections
+from tenure.cluster.server.events import EpochClock
+from tests.house import files, read
+from tests.twins.fingerprints import STORED, fingerprint, fingerprints
+
+pytestmark = pytest.mark.fast
+
+BASES = {name: base for module in (_peer, _wire) for name, base in vars(module).items() if name.endswith("Fields")}
+UNTYPED: dict[str, type] = {"follower": FollowerLog, "connections": ClientConnections, "clock": EpochClock}
+ALIASES = {"history": "events"}
+
+
+def python_class(base: type) -> type:
+    subclasses: list[type] = base.__subclasses__()
+    (found,) = (each for each in subclasses if each.__module__.startswith("tenure."))
+    return found
+
+
+@cache
+def defined_in(owner: type) -> set[str]:
+    """The methods and attributes that the Python code of a class defines."""
+    written = [each for each in owner.__mro__ if each.__module__.startswith("tenure.") and each not in BASES.values()]
+    nodes = [node for each in written for node in ast.walk(ast.parse(inspect.getsource(each)))]
+    stores = [node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)]
+    return {node.attr for node in stores if ast.unparse(node.value) == "self"}.union(
+        *(vars(each) for each in written), *(inspect.get_annotations(each) for each in written)
+    )
+
+
+def test_function_with_a_twin_is_unchanged() -> None:
+    stored, now = json.loads(STORED.read_text()), fingerprints()
+    changed = sorted(name for name in stored.keys() | now.keys() if stored.get(name) != now.get(name))
+    assert not changed, f"change the twin of {', '.join(changed)} in ext/cluster/, then run 'python -m tests.twins'"
+
+
+def test_fingerprint_depends_only_on_what_a_function_does() -> None:
+    plain = fingerprint("def f(a):\n    return loads(a) > 0", {})
+    assert fingerprint('def f(a: str) -> bool:\n    """Text."""\n    import re\n    return json.loads(a) > 0  # text', globals()) == plain
+    assert fingerprint("def f(a):\n    return loads(a) >= 0", {}) != plain
+    assert fingerprint("def f(a):\n    return loads(a) > None", {}) != plain
+
+
+@pytest.mark.parametrize("name", BASES)
+def test_python_class_sets_every_field_of_its_compiled_base(name: str) -> None:
+    """Otherwise the twin would read a field that stays empty for ever."""
+    owner = python_class(BASES[name])
+    fields = {field for field in vars(BASES[name]) if not field.startswith("__")}
+    assert fields
+    assert not fields - defined_in(owner), f"{owner.__name__} no longer sets these: rename them in {name} and in the twin"
+
+
+@pytest.mark.parametrize("file", [name for name in files("ext", suffixes=(".pxi",)) if "/_ordinary" in name])
+def test_every_attribute_that_a_twin_looks_up_exists(file: str) -> None:
+    """Otherwise the twin would raise AttributeError, perhaps only after a full disk."""
+    source = re.sub(r'(?s:""".*?""")|#.*', "", read(file))
+    owners = UNTYPED | {name: python_class(BASES[base]) for base, name in re.findall(r"\b(\w+Fields) _?(\w+)", source)}
+    used = [(ALIASES.get(name, name), attribute) for name, attribute in re.findall(r"\b_?(\w+)\.(?=(\w+))", source)]
+    looked_up = {(owners[name], attribute) for name, attribute in used if name in owners}
+    looked_up |= {(RaftNode, part) for part in re.findall(r'parts\["(\w+)"\]', source)}
+    assert looked_up
+    missing = sorted(f"{owner.__name__}.{attribute}" for owner, attribute in looked_up if attribute not in defined_in(owner))
+    assert not missing, f"rename them in {file}, too"
