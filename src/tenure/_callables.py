@@ -125,7 +125,7 @@ def _check_not_lazy(action: Any, target: Any) -> None:
             target.close()
         raise UsageError(f"the action is {type(target).__name__}, not a callable", hint)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
-        raise UsageError(f"{_shown(action)} is a generator function", f"{_LAZY}; iterate inside leading(name) instead")
+        raise UsageError(f"{_shown(action)} is a generator function", f"{_LAZY}; iterate inside `with elector.leading(name):` instead")
 
 
 def _call_off(value: object) -> None:

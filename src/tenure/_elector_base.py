@@ -6,7 +6,7 @@ import copy
 import functools
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from tenure._history import History
 from tenure._observers import run_observers
@@ -16,14 +16,13 @@ from tenure.cluster.client.values import WORKER_VERSION
 from tenure.cluster.errors import UsageError
 from tenure.listeners import ElectionListener
 from tenure.metrics import Metrics
-from tenure.options import AnyOptions, ElectionOptions, GroupElectionOptions
+from tenure.options import ElectionOptions
 
 AnyCoordinator = Coordinator | AsyncCoordinator
-Self = TypeVar("Self", bound="ElectorBase[Any]")
-Opt = TypeVar("Opt", bound=AnyOptions)
+Self = TypeVar("Self", bound="ElectorBase")
 
 
-class ElectorBase(Generic[Opt]):
+class ElectorBase:
     """The base of all electors and latches.
 
     Attributes:
@@ -33,15 +32,20 @@ class ElectorBase(Generic[Opt]):
     tenant: str | None = None
     # Whether this form can cancel a running action.
     _cancellable: ClassVar[bool] = False
+    _default_options: ClassVar[ElectionOptions] = ElectionOptions()
 
     def __init__(
         self,
         coordinator: AnyCoordinator,
-        options: Opt,
-        listeners: Iterable[ElectionListener],
-        history: History | None,
-        metrics: Metrics | None,
+        options: ElectionOptions | None = None,
+        *,
+        listeners: Iterable[ElectionListener] = (),
+        history: History | None = None,
+        metrics: Metrics | None = None,
     ) -> None:
+        options = self._default_options if options is None else options
+        if not isinstance(options, ElectionOptions):
+            raise UsageError(f"options are {type(options).__name__}", "give ElectionOptions(…)")
         if not callable(getattr(coordinator, "acquire", None)):
             raise UsageError(
                 f"an elector needs a coordinator, not {type(coordinator).__name__}",
@@ -58,18 +62,18 @@ class ElectorBase(Generic[Opt]):
         self._observers = run_observers(self._coordinator, listeners, history, metrics)
 
     @property
-    def options(self) -> Opt:
+    def options(self) -> ElectionOptions:
         """The options you gave, or the defaults."""
         return self._options
 
     @options.setter
-    def options(self, options: Opt) -> None:
+    def options(self, options: ElectionOptions) -> None:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
         self._arguments = {
             "lease_time": options.lease_time,
             "wait_time": options.wait_time,
-            "max_leaders": options.max_leaders if isinstance(options, GroupElectionOptions) else 1,
+            "max_leaders": options.max_leaders,
             "min_lease_time": options.min_lease_time,
             "auto_extend": options.auto_extend,
             "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
@@ -130,40 +134,10 @@ class ElectorBase(Generic[Opt]):
         return node_id() if callable(node_id) else node_id
 
 
-class SingleElectorBase(ElectorBase[ElectionOptions]):
-    """An elector of one leader."""
+class GroupBase(ElectorBase):
+    """An elector that allows two leaders unless you give options."""
 
-    def __init__(
-        self,
-        coordinator: AnyCoordinator,
-        options: ElectionOptions | None = None,
-        *,
-        listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
-    ) -> None:
-        options = ElectionOptions() if options is None else options
-        if not isinstance(options, ElectionOptions):
-            raise UsageError(f"options are {type(options).__name__}", "give ElectionOptions(…), or use a group elector")
-        super().__init__(coordinator, options, listeners, history, metrics)
-
-
-class GroupElectorBase(ElectorBase[GroupElectionOptions]):
-    """An elector of several leaders at once."""
-
-    def __init__(
-        self,
-        coordinator: AnyCoordinator,
-        options: GroupElectionOptions | None = None,
-        *,
-        listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
-    ) -> None:
-        options = GroupElectionOptions() if options is None else options
-        if not isinstance(options, GroupElectionOptions):
-            raise UsageError(f"options are {type(options).__name__}", "give GroupElectionOptions(max_leaders=…, …)")
-        super().__init__(coordinator, options, listeners, history, metrics)
+    _default_options = ElectionOptions(max_leaders=2)
 
     def _as_configured(self, name: str, state: LeaderGroupState) -> LeaderGroupState:
         """Show the caller's own name, and the elector's own limit while nobody leads."""
@@ -173,8 +147,8 @@ class GroupElectorBase(ElectorBase[GroupElectionOptions]):
         return replace(state, name=name, max_leaders=found, available_slots=free)
 
 
-class SingleElector(SingleElectorBase):
-    """An elector of one leader with a blocking ``state``."""
+class BlockingState(ElectorBase):
+    """An elector with a blocking ``state``."""
 
     def state(self, name: str, *, consistent: bool = False) -> LeaderState:
         """Show who leads ``name`` now. Use it for people and dashboards, never to decide whether to run.
@@ -190,7 +164,7 @@ class SingleElector(SingleElectorBase):
         return replace(self._coordinator.state(self._full_name(name), consistent=consistent), name=name)
 
 
-class GroupElector(GroupElectorBase):
+class BlockingGroupState(GroupBase):
     """An elector of several leaders with a blocking ``group_state``."""
 
     def group_state(self, name: str, *, consistent: bool = False) -> LeaderGroupState:

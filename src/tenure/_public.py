@@ -60,7 +60,6 @@ from tenure.context import assert_leader as assert_leader
 from tenure.context import current_lease as current_lease
 from tenure.context import extend_lease as extend_lease
 from tenure.context import runs_unled as runs_unled
-from tenure.decorators import leader_group_only as leader_group_only
 from tenure.decorators import leader_only as leader_only
 from tenure.elector import LeaderElector as LeaderElector
 from tenure.elector import LeaderGroupElector as LeaderGroupElector
@@ -72,7 +71,6 @@ from tenure.latch import LeaderLatch as LeaderLatch
 from tenure.listeners import ElectionEvent as ElectionEvent
 from tenure.listeners import ElectionListener as ElectionListener
 from tenure.options import ElectionOptions as ElectionOptions
-from tenure.options import GroupElectionOptions as GroupElectionOptions
 from tenure.results import ActionFailed as ActionFailed
 from tenure.results import Elected as Elected
 from tenure.results import LeaseLost as LeaseLost

@@ -6,19 +6,17 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Literal, get_args
 
 from tenure import context
 from tenure._call_names import CallName, NameSource
 from tenure._callables import check_async, check_returned, check_sync, not_awaitable
-from tenure._generators import AsyncSteps, drive
 from tenure._run import OUTAGE, RunObserver
-from tenure.aio_elector import AsyncLeaderElector, AsyncLeaderGroupElector
-from tenure.cluster.client import AsyncLease, Lease, arguments
+from tenure.aio_elector import AsyncLeaderElector
+from tenure.cluster.client import arguments
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.context import NoLease
-from tenure.options import AnyOptions
 from tenure.results import Skipped, Unled
 
 log = logging.getLogger(__name__)
@@ -47,12 +45,6 @@ class _DecoratedFunction:
         It is no outage if the raft group refuses for now, or if this process has closed its coordinator: others may hold the name.
         """
         return self._mode == "raise" or (self._mode == "run_anyway" and (outage._answered or not outage.retryable))
-
-    @property
-    def stops(self) -> bool:
-        """Whether a lost lease ends an iteration at its next step."""
-        options: AnyOptions = self.elector.options
-        return options.on_lost != "signal"
 
     def run(self) -> Function:
         run: Function = self.elector.run_if_leader_result if self.result else self.elector.run_if_leader
@@ -101,15 +93,8 @@ def decorator(elector: Any, name: NameSource, failure_mode: FailureMode, result:
         raise UsageError(f"result is {type(result).__name__}", "give True or False")
 
     def decorate(function: Function) -> Function:
-        if callable(elector):
-            in_tasks = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        else:
-            in_tasks = isinstance(elector, (AsyncLeaderElector, AsyncLeaderGroupElector))
+        in_tasks = inspect.iscoroutinefunction(function) if callable(elector) else isinstance(elector, AsyncLeaderElector)
         wrap = _wrapper_for(function, in_tasks)
-        if result and wrap in (_generator, _async_generator):
-            raise UsageError(
-                f"{_shown(function)} is a generator function, which returns no result", "leave result out"
-            )
         return wrap(_DecoratedFunction(elector, name, failure_mode, result, function), function)
 
     return decorate
@@ -120,16 +105,6 @@ def _wrapper_for(function: Function, in_tasks: bool) -> Callable[[_DecoratedFunc
         raise UsageError(
             f"a {type(function).__name__} cannot be decorated",
             "decorate the function itself, below @staticmethod or @classmethod",
-        )
-    if inspect.isasyncgenfunction(function):
-        if in_tasks:
-            return _async_generator
-        raise UsageError(f"{_shown(function)} is an async generator function", "use AsyncLeaderElector for it")
-    if inspect.isgeneratorfunction(function):
-        if not in_tasks:
-            return _generator
-        raise UsageError(
-            f"{_shown(function)} is a generator function", "use LeaderElector for it, or write it as async def"
         )
     if not in_tasks:
         check_sync(function)
@@ -226,66 +201,3 @@ async def _awaited(function: Function, args: tuple[Any, ...], kwargs: dict[str, 
     if not inspect.isawaitable(work):
         raise not_awaitable(function, work)
     return await work
-
-
-def _generator(guard: _DecoratedFunction, function: Function) -> Function:
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-        name = guard.name(args, kwargs)
-        lease: Lease | None = None
-        mark: NoLease | None = None
-        with contextlib.ExitStack() as stack:
-            try:
-                lease = stack.enter_context(guard.elector.leading(name, optional=True))
-            except OUTAGE as error:
-                if guard.raises(error):
-                    raise
-                mark = guard.without(name, error)
-                if mark is not None:
-                    stack.enter_context(guard.unled(mark))
-            under = mark if lease is None else lease
-            if under is not None:
-                return (yield from drive(function(*args, **kwargs), under, stops=guard.stops))
-        return None
-
-    return call
-
-
-def _async_generator(guard: _DecoratedFunction, function: Function) -> Function:
-    @functools.wraps(function)
-    async def call(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
-        name = guard.name(args, kwargs)
-        # Before anything is acquired: wrong arguments raise here.
-        inner = function(*args, **kwargs)
-        run = guard.elector._new_run(name)
-        lease: AsyncLease | None = None
-        mark: NoLease | None = None
-        try:
-            lease = await guard.elector._acquire(run.name)
-        except BaseException as error:
-            run.unanswered(error)
-            if not isinstance(error, OUTAGE) or guard.raises(error):
-                raise
-            mark = guard.without(name, error)
-        else:
-            if lease is None:
-                run.skipped()
-        under = mark if lease is None else lease
-        if under is None:
-            return
-        # No ``await`` between the grant and this block, so no cancellation comes between them.
-        unled = contextlib.nullcontext() if mark is None else guard.unled(mark)
-        steps = AsyncSteps(run, under, inner, cancels=guard.stops)
-        with unled:
-            async with steps:
-                while await steps.more():
-                    try:
-                        sent = yield steps.item
-                    except GeneratorExit:
-                        raise
-                    except BaseException as error:
-                        steps.throw(error)
-                    else:
-                        steps.send(sent)
-
-    return call

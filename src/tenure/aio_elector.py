@@ -5,16 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import Generic, Literal, ParamSpec, TypeVar, cast, overload
 
 from tenure import context
 from tenure._callables import check_async, not_awaitable
 from tenure._cancellation import BodyCancel, find_holder, give_back, lead
-from tenure._elector_base import ElectorBase, GroupElectorBase, Opt, SingleElectorBase
+from tenure._elector_base import ElectorBase, GroupBase
 from tenure._run import Run, not_granted
 from tenure.cluster.client import AsyncLease, LeaderGroupState, LeaderState
 from tenure.cluster.errors import UsageError
-from tenure.options import ElectionOptions, GroupElectionOptions
 from tenure.results import RunResult
 
 P = ParamSpec("P")
@@ -22,8 +21,31 @@ T = TypeVar("T")
 L = TypeVar("L", bound="AsyncLease | None")
 
 
-class AsyncMixin(ElectorBase[Opt]):
-    """``run_if_leader`` to await, for one leader or a group."""
+class AsyncState(ElectorBase):
+    """An elector with a ``state`` to await."""
+
+    async def state(self, name: str, *, consistent: bool = False) -> LeaderState:
+        """Show who leads ``name`` now. See ``LeaderElector.state``."""
+        return replace(await self._aio.state(self._full_name(name), consistent=consistent), name=name)
+
+
+class AsyncLeaderElector(AsyncState):
+    """Run a coroutine function only where its name is granted.
+
+    Tasks and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one. The
+    action runs in a child task: it sees your context variables, and you do not see what it sets.
+
+    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the action is cancelled.
+
+    >>> import asyncio, tenure
+    >>> async def report() -> str:
+    ...     return "done"
+    >>> async def main() -> str | None:
+    ...     async with tenure.aio.local() as coordinator:
+    ...         return await tenure.aio.LeaderElector(coordinator).run_if_leader("nightly-report", report)
+    >>> asyncio.run(main())
+    'done'
+    """
 
     _cancellable = True
 
@@ -87,35 +109,8 @@ class AsyncMixin(ElectorBase[Opt]):
         return run
 
 
-class AsyncSingleElector(SingleElectorBase):
-    """An elector of one leader with a ``state`` to await."""
-
-    async def state(self, name: str, *, consistent: bool = False) -> LeaderState:
-        """Show who leads ``name`` now. See ``LeaderElector.state``."""
-        return replace(await self._aio.state(self._full_name(name), consistent=consistent), name=name)
-
-
-class AsyncLeaderElector(AsyncSingleElector, AsyncMixin[ElectionOptions]):
-    """Run a coroutine function only where its name is granted.
-
-    Tasks and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one. The
-    action runs in a child task: it sees your context variables, and you do not see what it sets.
-
-    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the action is cancelled.
-
-    >>> import asyncio, tenure
-    >>> async def report() -> str:
-    ...     return "done"
-    >>> async def main() -> str | None:
-    ...     async with tenure.aio.local() as coordinator:
-    ...         return await tenure.aio.LeaderElector(coordinator).run_if_leader("nightly-report", report)
-    >>> asyncio.run(main())
-    'done'
-    """
-
-
-class AsyncLeaderGroupElector(GroupElectorBase, AsyncMixin[GroupElectionOptions]):
-    """Run a coroutine function in up to ``max_leaders`` places at once: ``AsyncLeaderElector`` with ``GroupElectionOptions``."""
+class AsyncLeaderGroupElector(GroupBase, AsyncLeaderElector):
+    """``AsyncLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""
 
     async def group_state(self, name: str, *, consistent: bool = False) -> LeaderGroupState:
         """Show who leads the slots of ``name`` now. See ``LeaderGroupElector.group_state``."""
@@ -125,7 +120,7 @@ class AsyncLeaderGroupElector(GroupElectorBase, AsyncMixin[GroupElectionOptions]
 class AsyncLeading(Generic[L]):
     """The context manager that ``leading`` of an asyncio elector returns. Use it once."""
 
-    def __init__(self, elector: AsyncMixin[Any], name: str, optional: bool) -> None:
+    def __init__(self, elector: AsyncLeaderElector, name: str, optional: bool) -> None:
         self._elector = elector
         self._optional = optional
         self._run: Run[None] = elector._new_run(name)

@@ -18,7 +18,7 @@ from tenure._cancellation import LossFuture, give_back, keep_private, until_done
 from tenure._elector_base import AnyCoordinator
 from tenure._history import History
 from tenure._run import Run
-from tenure.aio_elector import AsyncSingleElector
+from tenure.aio_elector import AsyncState
 from tenure.cluster.client import AsyncLease, arguments
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codes import Outcome
@@ -39,7 +39,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncLeaderLatch(AsyncSingleElector):
+class AsyncLeaderLatch(AsyncState):
     """Lead a name for as long as possible. If leadership is lost, the latch waits for the name again.
 
     Use a latch for one name and one event loop. The arguments are those of ``LeaderLatch``; the callbacks are functions or coroutine

@@ -7,30 +7,24 @@ None, ``assert_leader`` raises, ``runs_unled`` is true, and the result is ``Unle
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from tenure._call_names import NameSource
 from tenure._wrappers import FailureMode, decorator
-from tenure.aio_elector import AsyncLeaderElector, AsyncLeaderGroupElector
+from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.errors import UsageError
-from tenure.elector import LeaderElector, LeaderGroupElector
+from tenure.elector import LeaderElector
 from tenure.results import RunResult, Unled
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Y = TypeVar("Y")
-S = TypeVar("S")
-R = TypeVar("R")
 OrFunction: TypeAlias = T | Callable[[], T]
 
 
 class Decorator(Protocol):
-    """Decorates a plain function or a generator function."""
+    """Decorates a plain function."""
 
-    @overload
-    def __call__(self, function: Callable[P, Generator[Y, S, R]], /) -> Callable[P, Generator[Y, S, R | None]]: ...
-    @overload
     def __call__(self, function: Callable[P, T], /) -> Callable[P, T | None]: ...
 
 
@@ -41,13 +35,8 @@ class ResultDecorator(Protocol):
 
 
 class AsyncDecorator(Protocol):
-    """Decorates a coroutine function or an async generator function."""
+    """Decorates a coroutine function."""
 
-    @overload
-    def __call__(self, function: Callable[P, AsyncGenerator[Y, S]], /) -> Callable[P, AsyncGenerator[Y, S]]: ...
-    @overload
-    def __call__(self, function: Callable[P, AsyncIterator[Y]], /) -> Callable[P, AsyncIterator[Y]]: ...
-    @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, T]], /
     ) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -84,20 +73,19 @@ def leader_only(
     failure_mode: FailureMode = "raise",
     result: bool = False,
 ) -> Any:
-    """Run the decorated function only where its name is granted. Elsewhere a call returns None, and a generator yields nothing.
+    """Run the decorated function only where its name is granted. Elsewhere a call returns None.
 
-    The lease of a generator spans the iteration: from its first step until it ends or is closed.
+    Generator functions are refused. Iterate inside ``with elector.leading(name):`` instead.
 
     Args:
-        elector: a ``LeaderElector`` for functions and generators, or an ``AsyncLeaderElector`` for coroutine functions and async
-            generators. Its options hold for every call. Or a function that returns one, called at
-            each call.
+        elector: a ``LeaderElector`` for functions, or an ``AsyncLeaderElector`` for coroutine functions. Its options hold for every
+            call. Or a function that returns one, called at each call.
         name: a name; a name with parameters of the function in braces, such as ``"report-{region}"``; or a function that takes the
             call's arguments and returns the name. Parameters in braces must be texts or integers.
         failure_mode: what a call does in an outage. ``"raise"``: raise ``Unavailable`` or ``Indeterminate``. ``"skip"``: behave as
             if the name was not granted. ``"run_anyway"``: run without a lease, maybe in several processes at once: see
             ``runs_unled``. If the raft group answers, its answer counts.
-        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``Unled``. Not for generators.
+        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``Unled``.
 
     Raises:
         UsageError: when decorated: an elector that does not fit the function, a bad name, or a bad ``failure_mode``. When called: a
@@ -111,63 +99,6 @@ def leader_only(
     ...     report("eu")
     'report-eu'
     """
-    _check_elector(
-        elector, (LeaderElector, AsyncLeaderElector), (LeaderGroupElector, AsyncLeaderGroupElector), "leader_group_only"
-    )
+    if not isinstance(elector, (LeaderElector, AsyncLeaderElector)) and (isinstance(elector, type) or not callable(elector)):
+        raise UsageError(f"the elector of a decorator is {type(elector).__name__}", "give a LeaderElector or an AsyncLeaderElector")
     return decorator(elector, name, failure_mode, result)
-
-
-@overload
-def leader_group_only(
-    elector: OrFunction[LeaderGroupElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[False] = False
-) -> Decorator: ...
-@overload
-def leader_group_only(
-    elector: OrFunction[LeaderGroupElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[True]
-) -> ResultDecorator: ...
-@overload
-def leader_group_only(
-    elector: OrFunction[AsyncLeaderGroupElector],
-    name: NameSource,
-    *,
-    failure_mode: FailureMode = "raise",
-    result: Literal[False] = False,
-) -> AsyncDecorator: ...
-@overload
-def leader_group_only(
-    elector: OrFunction[AsyncLeaderGroupElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[True]
-) -> AsyncResultDecorator: ...
-def leader_group_only(
-    elector: OrFunction[LeaderGroupElector] | OrFunction[AsyncLeaderGroupElector],
-    name: NameSource,
-    *,
-    failure_mode: FailureMode = "raise",
-    result: bool = False,
-) -> Any:
-    """Run the decorated function in up to ``max_leaders`` places at once. Each call leads a slot of its own, with a token of its
-    own.
-
-    The arguments are those of ``leader_only``, with a group elector.
-
-    >>> import tenure
-    >>> with tenure.local() as coordinator:
-    ...     @tenure.leader_group_only(tenure.LeaderGroupElector(coordinator), "resize")
-    ...     def resize() -> int:
-    ...         return tenure.current_lease().slot
-    ...     resize()
-    0
-    """
-    _check_elector(
-        elector, (LeaderGroupElector, AsyncLeaderGroupElector), (LeaderElector, AsyncLeaderElector), "leader_only"
-    )
-    return decorator(elector, name, failure_mode, result)
-
-
-def _check_elector(elector: object, wanted: tuple[type, ...], others: tuple[type, ...], instead: str) -> None:
-    if not isinstance(elector, wanted) and (isinstance(elector, type) or not callable(elector)):
-        hint = (
-            f"give one to {instead}"
-            if isinstance(elector, others)
-            else f"give a {wanted[0].__name__} or an {wanted[1].__name__}"
-        )
-        raise UsageError(f"the elector of a decorator is {type(elector).__name__}", hint)

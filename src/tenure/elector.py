@@ -12,11 +12,10 @@ from typing import Any, Generic, Literal, ParamSpec, TypeVar, overload
 
 from tenure import context
 from tenure._callables import check_returned, check_sync
-from tenure._elector_base import ElectorBase, GroupElector, Opt, SingleElector, holder_of
+from tenure._elector_base import BlockingGroupState, BlockingState, holder_of
 from tenure._run import HOLDER_TIMEOUT_S, Run, lost_error, not_granted
 from tenure.cluster.client import Lease, on_io_thread
 from tenure.cluster.errors import CoordinationError, UsageError
-from tenure.options import ElectionOptions, GroupElectionOptions
 from tenure.results import RunResult
 
 log = logging.getLogger(__name__)
@@ -26,7 +25,7 @@ T = TypeVar("T")
 L = TypeVar("L", bound="Lease | None")
 
 
-class LeadingMixin(ElectorBase[Opt]):
+class LeadingMixin(BlockingState):
     """``leading`` for a ``with`` block in the calling thread. Every elector that threads use has it."""
 
     @overload
@@ -51,8 +50,27 @@ class LeadingMixin(ElectorBase[Opt]):
         return Leading(self, name, optional)
 
 
-class BlockingMixin(LeadingMixin[Opt]):
-    """``run_if_leader`` in the calling thread, for one leader or a group."""
+class LeaderElector(LeadingMixin):
+    """Run a plain function only where its name is granted, in the calling thread.
+
+    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
+
+    Args:
+        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
+        options: see ``ElectionOptions``. ``on_lost="cancel"`` is refused, since nobody can cancel a running function.
+        listeners: see ``ElectionListener``.
+        history: see ``tenure.history.History``.
+        metrics: see ``tenure.metrics``.
+
+    Raises:
+        UsageError: a bad argument.
+
+    >>> import tenure
+    >>> with tenure.local() as coordinator:
+    ...     elector = tenure.LeaderElector(coordinator)
+    ...     elector.run_if_leader("nightly-report", lambda: "done")
+    'done'
+    """
 
     def run_if_leader(self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Run ``action(*args, **kwargs)`` if you are granted ``name`` within ``wait_time``, and release the name afterwards.
@@ -127,37 +145,12 @@ class BlockingMixin(LeadingMixin[Opt]):
         return run
 
 
-class LeaderElector(SingleElector, BlockingMixin[ElectionOptions]):
-    """Run a plain function only where its name is granted, in the calling thread.
-
-    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
-
-    Args:
-        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
-        options: see ``ElectionOptions``. ``on_lost="cancel"`` is refused, since nobody can cancel a running function.
-        listeners: see ``ElectionListener``.
-        history: see ``tenure.history.History``.
-        metrics: see ``tenure.metrics``.
-
-    Raises:
-        UsageError: a bad argument.
+class LeaderGroupElector(BlockingGroupState, LeaderElector):
+    """``LeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
-    ...     elector = tenure.LeaderElector(coordinator)
-    ...     elector.run_if_leader("nightly-report", lambda: "done")
-    'done'
-    """
-
-
-class LeaderGroupElector(GroupElector, BlockingMixin[GroupElectionOptions]):
-    """Run a plain function in up to ``max_leaders`` places at once. Each leads a slot of its own, with a token of its own.
-
-    The arguments are those of ``LeaderElector``, with ``GroupElectionOptions``.
-
-    >>> import tenure
-    >>> with tenure.local() as coordinator:
-    ...     elector = tenure.LeaderGroupElector(coordinator, tenure.GroupElectionOptions(2))
+    ...     elector = tenure.LeaderGroupElector(coordinator)
     ...     elector.run_if_leader("resize-images", lambda: tenure.current_lease().slot)
     0
     """
@@ -166,7 +159,7 @@ class LeaderGroupElector(GroupElector, BlockingMixin[GroupElectionOptions]):
 class Leading(Generic[L]):
     """The context manager that ``leading`` returns. Use it once."""
 
-    def __init__(self, elector: LeadingMixin[Any], name: str, optional: bool) -> None:
+    def __init__(self, elector: LeadingMixin, name: str, optional: bool) -> None:
         self._elector = elector
         self._optional = optional
         self._run: Run[None] = elector._new_run(name)

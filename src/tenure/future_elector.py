@@ -12,14 +12,13 @@ from typing import Any, ParamSpec, TypeVar
 from tenure._background import background
 from tenure._callables import check_sync, not_a_future
 from tenure._cancellation import call_loop, find_holder, lead
-from tenure._elector_base import GroupElector, Opt, SingleElector
+from tenure._elector_base import BlockingGroupState
 from tenure._futures import ThreadFuture
 from tenure._run import Run
 from tenure._thread_pool import run_in_pool
 from tenure.cluster.client import AsyncLease
 from tenure.context import under_blocking_lease
 from tenure.elector import LeadingMixin
-from tenure.options import ElectionOptions, GroupElectionOptions
 from tenure.results import RunResult
 
 log = logging.getLogger(__name__)
@@ -29,7 +28,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class BackgroundMixin(LeadingMixin[Opt]):
+class BackgroundMixin(LeadingMixin):
     """The part of the future and the thread electors that starts a run and returns its future."""
 
     async def _work(self, run: Run[Any], lease: AsyncLease, call: partial[Any]) -> None:
@@ -63,8 +62,21 @@ class BackgroundMixin(LeadingMixin[Opt]):
         return background().begin(drive, end, lambda: run.lease is None)
 
 
-class FutureMixin(BackgroundMixin[Opt]):
-    """``run_if_leader`` for actions that return a future, for one leader or a group."""
+class FutureLeaderElector(BackgroundMixin):
+    """Start work only where its name is granted, and hold the name until the work's future is done. Never blocks its caller.
+
+    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
+
+    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the work's future is
+    cancelled. Work that has begun may go on anyway. The result is ``LeaseLost`` in both cases.
+
+    >>> import tenure
+    >>> from concurrent.futures import ThreadPoolExecutor
+    >>> with tenure.local() as coordinator, ThreadPoolExecutor() as pool:
+    ...     elector = tenure.FutureLeaderElector(coordinator)
+    ...     elector.run_if_leader("nightly-report", pool.submit, lambda: "done").result()
+    'done'
+    """
 
     _cancellable = True
 
@@ -151,22 +163,5 @@ def _cancel(inner: Future[Any]) -> None:
             log.exception("future.cancel_raised")
 
 
-class FutureLeaderElector(SingleElector, FutureMixin[ElectionOptions]):
-    """Start work only where its name is granted, and hold the name until the work's future is done. Never blocks its caller.
-
-    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
-
-    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the work's future is
-    cancelled. Work that has begun may go on anyway. The result is ``LeaseLost`` in both cases.
-
-    >>> import tenure
-    >>> from concurrent.futures import ThreadPoolExecutor
-    >>> with tenure.local() as coordinator, ThreadPoolExecutor() as pool:
-    ...     elector = tenure.FutureLeaderElector(coordinator)
-    ...     elector.run_if_leader("nightly-report", pool.submit, lambda: "done").result()
-    'done'
-    """
-
-
-class FutureLeaderGroupElector(GroupElector, FutureMixin[GroupElectionOptions]):
-    """Start work in up to ``max_leaders`` places at once: ``FutureLeaderElector`` with ``GroupElectionOptions``."""
+class FutureLeaderGroupElector(BlockingGroupState, FutureLeaderElector):
+    """``FutureLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""

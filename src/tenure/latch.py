@@ -13,7 +13,7 @@ from typing import Any, ParamSpec, TypeVar
 from tenure import context
 from tenure._background import background
 from tenure._callables import check_sync
-from tenure._elector_base import AnyCoordinator, SingleElector
+from tenure._elector_base import AnyCoordinator, BlockingState
 from tenure._history import History
 from tenure._thread_pool import run_in_pool
 from tenure.aio_latch import AsyncCallback, AsyncLeaderLatch, checked_callback, options_of_latch, refuse_started
@@ -42,7 +42,7 @@ class _Inner(AsyncLeaderLatch):
             raise UsageError(f"your node_id function raised {type(error).__name__}", hint) from error
 
 
-class LeaderLatch(SingleElector):
+class LeaderLatch(BlockingState):
     """Lead a name for as long as possible. If leadership is lost, the latch waits for the name again.
 
     Use a latch for one name. It always renews its lease. Callbacks run one after the other, on a thread, under the latch's lease.
@@ -50,8 +50,8 @@ class LeaderLatch(SingleElector):
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
-        options: ``lease_time``, ``min_lease_time``, ``node_id`` and ``worker_version`` are used. A latch waits without limit.
-            Without options, the lease time is 15 s.
+        options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version`` and ``max_leaders`` are used. A latch waits
+            without limit. Without options, the lease time is 15 s.
         on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
             waits for it. Its exceptions are logged.
         on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when

@@ -13,14 +13,14 @@ from tenure._elector_base import AnyCoordinator
 from tenure.aio_elector import AsyncLeaderGroupElector, AsyncLeading
 from tenure.cluster.client import AsyncLease, Lease
 from tenure.elector import LeaderGroupElector, Leading
-from tenure.options import GroupElectionOptions
+from tenure.options import ElectionOptions
 
 B = TypeVar("B")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _options(at_most: int, wait_time: float) -> GroupElectionOptions:
-    return GroupElectionOptions(at_most, wait_time=wait_time, lease_time=10.0, auto_extend=True)
+def _options(at_most: int, wait_time: float) -> ElectionOptions:
+    return ElectionOptions(max_leaders=at_most, wait_time=wait_time, lease_time=10.0, auto_extend=True)
 
 
 class _Places(Generic[B]):

@@ -38,6 +38,7 @@ class ElectionOptions:
             electors, refused by the others. ``"signal"``: only set ``lease.lost``. None: the elector's default.
         worker_version: the release of your program, 1 to 64 bytes of printable text. ``coordinator.leases`` and ``tenure leases``
             show it.
+        max_leaders: how many may lead at once, one per slot, 1 to 1024. If callers differ, the smallest number counts.
 
     Raises:
         UsageError: a bad value. The message names the field, the value and the unit.
@@ -53,61 +54,32 @@ class ElectionOptions:
     auto_extend: bool = False
     on_lost: OnLost | None = None
     worker_version: str | None = None
+    max_leaders: int = 1
 
     def __post_init__(self) -> None:
-        _settle(self)
+        arguments.grant_numbers(self.lease_time, self.wait_time, self.max_leaders, self.min_lease_time, self.auto_extend)
+        lease_s = _seconds(self.lease_time)
+        if self.node_id is not None and not callable(self.node_id):
+            arguments.node_id(self.node_id)
+        if self.worker_version is not None:
+            arguments.worker_version(self.worker_version)
+        if self.on_lost not in (None, "cancel", "signal"):
+            raise UsageError(f"on_lost={self.on_lost!r} is not known", 'give "cancel", "signal" or None')
+        object.__setattr__(self, "wait_time", _seconds(self.wait_time))
+        object.__setattr__(self, "lease_time", lease_s)
+        object.__setattr__(self, "min_lease_time", _seconds(self.min_lease_time))
+        if lease_s < _LEASE_ADVISED_S:
+            log.warning(
+                "options.lease-short lease_time_s=%g advised_s=%g: one change of raft leader may outlast it",
+                lease_s,
+                _LEASE_ADVISED_S,
+            )
 
 
-@dataclass(frozen=True, slots=True)
-class GroupElectionOptions:
-    """Options of a group elector: ``max_leaders``, and all of ``ElectionOptions``.
-
-    Args:
-        max_leaders: how many may lead at once, one per slot, 1 to 1024. If callers differ, the smallest number counts.
-
-    Raises:
-        UsageError: a bad value. The message names the field, the value and the unit.
-
-    >>> GroupElectionOptions(3, wait_time=0).max_leaders
-    3
-    """
-
-    max_leaders: int = 2
-    wait_time: float | timedelta = 5.0
-    lease_time: float | timedelta = 60.0
-    node_id: NodeId | None = None
-    min_lease_time: float | timedelta = 0.0
-    auto_extend: bool = False
-    on_lost: OnLost | None = None
-    worker_version: str | None = None
-
-    def __post_init__(self) -> None:
-        arguments.max_leaders(self.max_leaders)
-        _settle(self)
-
-
-AnyOptions = ElectionOptions | GroupElectionOptions
-
-
-def _settle(options: AnyOptions) -> None:
-    """Check the fields that both kinds share, and convert durations to seconds."""
-    arguments.grant_numbers(options.lease_time, options.wait_time, 1, options.min_lease_time, options.auto_extend)
-    lease_s = _seconds(options.lease_time)
-    if options.node_id is not None and not callable(options.node_id):
-        arguments.node_id(options.node_id)
-    if options.worker_version is not None:
-        arguments.worker_version(options.worker_version)
-    if options.on_lost not in (None, "cancel", "signal"):
-        raise UsageError(f"on_lost={options.on_lost!r} is not known", 'give "cancel", "signal" or None')
-    object.__setattr__(options, "wait_time", _seconds(options.wait_time))
-    object.__setattr__(options, "lease_time", lease_s)
-    object.__setattr__(options, "min_lease_time", _seconds(options.min_lease_time))
-    if lease_s < _LEASE_ADVISED_S:
-        log.warning(
-            "options.lease-short lease_time_s=%g advised_s=%g: one change of raft leader may outlast it",
-            lease_s,
-            _LEASE_ADVISED_S,
-        )
+def require_one_leader(options: ElectionOptions, what: str) -> None:
+    """Raise UsageError if ``options`` allow several leaders. ``what`` needs exactly one."""
+    if options.max_leaders != 1:
+        raise UsageError(f"max_leaders={options.max_leaders}, but {what} has one leader at a time", "leave max_leaders out")
 
 
 def _seconds(value: float | timedelta) -> float:

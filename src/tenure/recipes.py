@@ -16,7 +16,7 @@ from tenure.cluster.errors import CoordinationError, LeaseLostError, UsageError
 from tenure.context import assert_leader
 from tenure.elector import LeaderElector
 from tenure.limit import AsyncLimit, Limit
-from tenure.options import ElectionOptions
+from tenure.options import ElectionOptions, require_one_leader
 from tenure.supervisor import AsyncSupervisor, Supervisor
 
 __all__ = [
@@ -122,6 +122,7 @@ class MigrationGate:
     def __init__(self, coordinator: AnyCoordinator, options: ElectionOptions = _OPTIONS, *, name: str | None = None) -> None:
         self._coordinator = coordinator.blocking
         self._elector = LeaderElector(coordinator, options)
+        require_one_leader(self._elector.options, "a migration")
         self._name = name
 
     def run(
@@ -185,6 +186,7 @@ class AsyncMigrationGate:
     def __init__(self, coordinator: AnyCoordinator, options: ElectionOptions = _OPTIONS, *, name: str | None = None) -> None:
         self._coordinator = coordinator.aio
         self._elector = AsyncLeaderElector(coordinator, options)
+        require_one_leader(self._elector.options, "a migration")
         self._name = name
 
     async def run(

@@ -30,6 +30,7 @@ from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import entropy
 from tenure.elector import LeaderElector
+from tenure.options import require_one_leader
 from tenure.results import ActionFailed, LeaseLost, RunResult, Skipped
 from tenure.strategic_elector import CandidateMixin
 
@@ -111,6 +112,7 @@ def leader_scheduled(
     stored = elector._full_name(name)
     arguments.name(log_key(stored), "the key of the schedule's record")
     plan = Plan(every, cron, jitter, catch_up, zone_of(timezone))
+    require_one_leader(elector.options, "a schedule")
     kind: Any = AsyncSchedule if isinstance(elector, AsyncLeaderElector) else Schedule
     return functools.partial(kind, elector, name, plan)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any, Final
 
-from tenure._elector_base import AnyCoordinator, SingleElectorBase
+from tenure._elector_base import AnyCoordinator, ElectorBase
 from tenure._history import History
 from tenure._run import Run
 from tenure.aio_elector import AsyncLeaderElector
@@ -24,7 +24,7 @@ from tenure.cluster.protocol.limits import LEASE_MAX_MS
 from tenure.elector import LeaderElector
 from tenure.listeners import ElectionListener
 from tenure.metrics import Metrics
-from tenure.options import ElectionOptions
+from tenure.options import ElectionOptions, require_one_leader
 from tenure.strategies import FifoStrategy
 
 TTL_S: Final = 30.0
@@ -88,7 +88,7 @@ class _Candidacies:
             candidacy.close()
 
 
-class CandidateMixin(SingleElectorBase):
+class CandidateMixin(ElectorBase):
     """The part that both strategic electors share."""
 
     def __init__(
@@ -107,6 +107,7 @@ class CandidateMixin(SingleElectorBase):
         metrics: Metrics | None = None,
     ) -> None:
         super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
+        require_one_leader(self.options, "a strategic election")
         strategy = FifoStrategy() if strategy is None else strategy
         candidates.checked_strategy(strategy)
         node_id = super()._current_node_id()

@@ -20,7 +20,7 @@ from tenure.cluster.client import LeaderGroupState, Record, arguments
 from tenure.cluster.errors import UsageError
 from tenure.cluster.protocol.limits import MAX_LEADERS_MAX
 from tenure.latch import LeaderLatch
-from tenure.options import ElectionOptions
+from tenure.options import ElectionOptions, require_one_leader
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +94,7 @@ class _SupervisorBase(Generic[W]):
         self._spread = spread
         self._refresh = arguments.timeout_s(refresh, "refresh")
         self._pause = arguments.limit_s(pause, "pause")
+        require_one_leader(options, "each name of a supervisor")
         self._options = options
         # The newest list that could be read. Without one, this process cannot serve a share.
         self._wanted: set[str] | None = None

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure._background import background
 from tenure._callables import check_returned, check_sync
-from tenure._elector_base import GroupElector, Opt, SingleElector
+from tenure._elector_base import AnyCoordinator, BlockingGroupState
 from tenure._futures import ThreadFuture
+from tenure._history import History
 from tenure._run import Run
 from tenure._thread_pool import ThreadPool, run_in_pool
 from tenure.cluster.client import AsyncLease, arguments
@@ -19,13 +20,15 @@ from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.forks import PerProcess
 from tenure.context import under_blocking_lease
 from tenure.future_elector import BackgroundMixin
-from tenure.options import ElectionOptions, GroupElectionOptions
+from tenure.listeners import ElectionListener
+from tenure.metrics import Metrics
+from tenure.options import ElectionOptions
 from tenure.results import RunResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
-Self = TypeVar("Self", bound="ThreadMixin[Any]")
+Self = TypeVar("Self", bound="ThreadLeaderElector")
 
 CLOSE_LIMIT_S: Final = 5.0
 
@@ -39,11 +42,30 @@ class _Runs:
         self.closed = False
 
 
-class ThreadMixin(BackgroundMixin[Opt]):
-    """``run_if_leader`` on a worker thread, for one leader or a group."""
+class ThreadLeaderElector(BackgroundMixin):
+    """Run a plain function only where its name is granted, on a thread of this elector. Never blocks its caller.
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    Threads and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
+    Close it, or use it in a ``with``. When the interpreter exits, waiting runs are given up, and running ones have 1.5 s to end.
+
+    The arguments are those of ``LeaderElector``.
+
+    >>> import tenure
+    >>> with tenure.local() as coordinator, tenure.ThreadLeaderElector(coordinator) as elector:
+    ...     elector.run_if_leader("nightly-report", lambda: "done").result()
+    'done'
+    """
+
+    def __init__(
+        self,
+        coordinator: AnyCoordinator,
+        options: ElectionOptions | None = None,
+        *,
+        listeners: Iterable[ElectionListener] = (),
+        history: History | None = None,
+        metrics: Metrics | None = None,
+    ) -> None:
+        super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
         self._each_runs = PerProcess(_Runs)
 
     @property
@@ -142,20 +164,5 @@ class ThreadMixin(BackgroundMixin[Opt]):
         self.close()
 
 
-class ThreadLeaderElector(SingleElector, ThreadMixin[ElectionOptions]):
-    """Run a plain function only where its name is granted, on a thread of this elector. Never blocks its caller.
-
-    Threads and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
-    Close it, or use it in a ``with``. When the interpreter exits, waiting runs are given up, and running ones have 1.5 s to end.
-
-    The arguments are those of ``LeaderElector``.
-
-    >>> import tenure
-    >>> with tenure.local() as coordinator, tenure.ThreadLeaderElector(coordinator) as elector:
-    ...     elector.run_if_leader("nightly-report", lambda: "done").result()
-    'done'
-    """
-
-
-class ThreadLeaderGroupElector(GroupElector, ThreadMixin[GroupElectionOptions]):
-    """Run a plain function in up to ``max_leaders`` places at once: ``ThreadLeaderElector`` with ``GroupElectionOptions``."""
+class ThreadLeaderGroupElector(BlockingGroupState, ThreadLeaderElector):
+    """``ThreadLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 import tenure
-from tenure import ElectionOptions, GroupElectionOptions
+from tenure import ElectionOptions
 from tenure.cluster.platform.env import new_loop
 
 PATIENCE_S = 20.0
@@ -221,10 +221,8 @@ class Form(ABC):
         self.group = group
 
     def elector(self, coordinator: Any, *, listeners: Iterable[Any] = (), **options: Any) -> Any:
-        if self.group:
-            made = GroupElectionOptions(**{"max_leaders": 1, **options})
-            return self.many(coordinator, made, listeners=listeners)
-        return self.single(coordinator, ElectionOptions(**options), listeners=listeners)
+        kind = self.many if self.group else self.single
+        return kind(coordinator, ElectionOptions(**options), listeners=listeners)
 
     def method(self, coordinator: Any, result: bool, **options: Any) -> Any:
         elector = self.elector(coordinator, **options)

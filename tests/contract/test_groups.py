@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import Elected, GroupElectionOptions, Skipped
+from tenure import Elected, ElectionOptions, Skipped
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Call, Form, Work
 from tests.support import eventually
@@ -130,7 +130,7 @@ def test_the_loss_of_one_slot_is_told_to_its_holder_alone(ways: Coordinators, fo
 
 
 def test_the_state_of_a_group_is_the_electors_own_view(ways: Coordinators, form: Form, name: str) -> None:
-    options = GroupElectionOptions(4)
+    options = ElectionOptions(max_leaders=4)
 
     def seen() -> Any:
         if form.name == "blocking":

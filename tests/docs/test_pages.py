@@ -17,7 +17,6 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "supervisor": {"supervisor": ["['acme', 'globex']"], "limit": ["charged acme", "one of five"]},
     "decorators": {
         "functions": ["report-eu, day 1", "report-us, day 2", "None", "indexed 45 True", "slot 0"],
-        "generators": ["0 held: True by this code: None", "1 held: True by this code: None", "free: True"],
         "unled": [
             "this code runs without a lease on 'cache': the cluster was unavailable, .*",
             # The second, where the acquisition is on its way before the client has seen that the node is gone.

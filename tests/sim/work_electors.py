@@ -18,7 +18,6 @@ from tenure import (
     AsyncLeaderGroupElector,
     Elected,
     ElectionOptions,
-    GroupElectionOptions,
     LeaseLost,
     Skipped,
     current_lease,
@@ -123,7 +122,7 @@ def _draw_run(worker: Worker) -> tuple[ElectorRun, Any]:
     }
     coordinator: Any = worker.coordinator
     if name == GROUP:
-        return elector_run, AsyncLeaderGroupElector(coordinator, GroupElectionOptions(max_leaders=GROUP_SLOTS, **shared))
+        return elector_run, AsyncLeaderGroupElector(coordinator, ElectionOptions(max_leaders=GROUP_SLOTS, **shared))
     return elector_run, AsyncLeaderElector(coordinator, ElectionOptions(**shared))
 
 

@@ -1,19 +1,18 @@
-"""Decorated functions and generators that record what they saw."""
+"""Decorated functions that record what they saw."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import tenure
-from tenure import AsyncLeaderElector, ElectionOptions, Indeterminate, LeaderElector, Unavailable, leader_only
+from tenure import AsyncLeaderElector, Indeterminate, LeaderElector, Unavailable, leader_only
 from tenure.cluster.client.replies import Trouble, closing, refusal, unanswered
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.protocol.codes import Outcome, Status
-from tests.tenure.fake_coordinator import FakeCoordinator
+from tenure.cluster.protocol.codes import Status
 
 OUTAGES: list[CoordinationError] = [Unavailable("no majority"), Indeterminate("no answer")]
 # The error of a call whose coordinator this process closes.
@@ -62,60 +61,3 @@ def outage(coordinator: Any, error: Exception) -> None:
 
 def seen() -> tuple[Any, bool]:
     return tenure.current_lease(), tenure.runs_unled()
-
-
-class Iterated:
-    """Three steps, as a generator and as an async generator, and what they saw."""
-
-    def __init__(self, options: ElectionOptions | None = None, **how: Any) -> None:
-        coordinator: Any = FakeCoordinator()
-        self.coordinator = coordinator
-        self.seen: list[Any] = []
-        self.closed = False
-        self.steps: Any = leader_only(LeaderElector(self.coordinator, options), "job-{first}", **how)(self._steps)
-        elector = AsyncLeaderElector(self.coordinator, options)
-        self.async_steps: Any = leader_only(elector, "job-{first}", **how)(self._async_steps)
-
-    def _see(self) -> None:
-        self.seen.append(tenure.current_lease() or tenure.runs_unled())
-
-    def _steps(self, first: int = 0) -> Generator[int, str, str]:
-        try:
-            for number in range(3):
-                self._see()
-                try:
-                    self.seen.append((yield first + number))
-                except LookupError as error:
-                    self.seen.append(error)
-            return "value"
-        finally:
-            self._see()
-            self.closed = True
-
-    async def _async_steps(self, first: int = 0) -> AsyncGenerator[int, str]:
-        try:
-            for number in range(3):
-                self._see()
-                await asyncio.sleep(0)
-                try:
-                    self.seen.append((yield first + number))
-                except LookupError as error:
-                    self.seen.append(error)
-        finally:
-            await asyncio.sleep(0)
-            self._see()
-            self.closed = True
-
-    def all_steps(self) -> list[int]:
-        return list(self.steps())
-
-    def all_async_steps(self) -> list[int]:
-        return asyncio.run(collected(self.async_steps()))
-
-    @property
-    def outcomes(self) -> list[Outcome]:
-        return list(self.coordinator.outcomes.values())
-
-
-async def collected(walk: AsyncIterator[Any]) -> list[Any]:
-    return [item async for item in walk]

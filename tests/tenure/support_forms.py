@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import Callable
 from typing import Any
 
 import tenure
-from tenure import leader_only
 
 
 def failing(error: BaseException) -> Any:
@@ -64,24 +63,5 @@ def in_thread(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -
         return elector.run_if_leader("job", action).result(10)
 
 
-def as_generator(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    @leader_only(tenure.LeaderElector(coordinator, **to), "job")
-    def steps() -> Generator[Any, None, None]:
-        yield action()
-
-    return list(steps()) or None
-
-
-def as_async_generator(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    @leader_only(tenure.AsyncLeaderElector(coordinator, **to), "job")
-    async def steps() -> AsyncIterator[Any]:
-        yield action()
-
-    async def main() -> Any:
-        return [item async for item in steps()] or None
-
-    return asyncio.run(main())
-
-
-FORMS = [blocking, in_body, in_group, in_tasks, in_async_body, as_future, in_thread, as_generator, as_async_generator]
+FORMS = [blocking, in_body, in_group, in_tasks, in_async_body, as_future, in_thread]
 Form = Callable[[Any, dict[str, Any], Callable[[], Any]], Any]

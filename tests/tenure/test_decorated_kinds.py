@@ -18,9 +18,7 @@ from tenure import (
     AsyncLeaderGroupElector,
     ElectionOptions,
     LeaderElector,
-    LeaderGroupElector,
     UsageError,
-    leader_group_only,
     leader_only,
 )
 from tests.tenure.fake_coordinator import FakeCoordinator
@@ -104,9 +102,10 @@ def test_a_function_of_the_wrong_kind_is_refused_when_decorated(coordinator: Any
                 decorate(wrapped)
     with pytest.raises(UsageError, match="no signature"):
         blocking(Unsigned())
-    for elector, generator in ((LeaderElector, _steps), (AsyncLeaderElector, _async_steps)):
-        with pytest.raises(UsageError, match="no result"):
-            leader_only(elector(coordinator), "job", result=True)(generator)
+    for decorate in (blocking, tasks, leader_only(lambda: LeaderElector(coordinator), "job")):
+        for generator in (_steps, _async_steps):
+            with pytest.raises(UsageError, match=r"generator function.*with elector\.leading"):
+                decorate(generator)
 
 
 @pytest.mark.shows("D7")
@@ -129,19 +128,10 @@ def test_work_that_has_not_run_yet_is_refused_when_called_with_a_lease_or_withou
 
 
 def test_an_elector_that_does_not_fit_is_refused_at_once(coordinator: Any) -> None:
-    groups: list[Any] = [LeaderGroupElector, AsyncLeaderGroupElector]
-    singles: list[Any] = [LeaderElector, AsyncLeaderElector]
-    for kind in groups:
-        with pytest.raises(UsageError, match="leader_group_only"):
-            leader_only(kind(coordinator), "job")
-    for kind in singles:
-        with pytest.raises(UsageError, match="leader_only"):
-            leader_group_only(kind(coordinator), "job")
     other: list[Any] = [tenure.FutureLeaderElector(coordinator), coordinator, None, LeaderElector]
     for wrong in other:
-        for decorate in (leader_only, leader_group_only):
-            with pytest.raises(UsageError, match="the elector of a decorator is"):
-                decorate(wrong, "job")
+        with pytest.raises(UsageError, match="the elector of a decorator is"):
+            leader_only(wrong, "job")
     unknown: list[Any] = ["RAISE", "", None, True, []]
     for mode in unknown:
         with pytest.raises(UsageError, match="failure_mode"):
@@ -155,9 +145,9 @@ def test_an_elector_that_does_not_fit_is_refused_at_once(coordinator: Any) -> No
 @pytest.mark.shows("F1")
 def test_a_group_lets_as_many_in_as_it_has_slots() -> None:
     with tenure.local() as coordinator:
-        elector = LeaderGroupElector(coordinator, tenure.GroupElectionOptions(2, wait_time=0))
+        elector = LeaderElector(coordinator, ElectionOptions(max_leaders=2, wait_time=0))
 
-        @leader_group_only(elector, "resize")
+        @leader_only(elector, "resize")
         def slots(more: int) -> list[int]:
             lease = tenure.current_lease()
             assert lease is not None
@@ -165,7 +155,7 @@ def test_a_group_lets_as_many_in_as_it_has_slots() -> None:
 
         assert slots(2) == [0, 1, -1]
 
-        @leader_group_only(AsyncLeaderGroupElector(coordinator), "resize")
+        @leader_only(AsyncLeaderGroupElector(coordinator), "resize")
         async def slot() -> int | None:
             lease = tenure.current_lease()
             return None if lease is None else lease.slot

@@ -46,7 +46,7 @@ def test_every_form_records_each_run_once_with_its_ending(form: Form) -> None:
     memory = MemorySink()
     coordinator: Any = FakeCoordinator()
     with History(memory, skipped=True) as kept:
-        assert form(coordinator, {"history": kept}, lambda: 5) in (5, [5])
+        assert form(coordinator, {"history": kept}, lambda: 5) == 5
         with pytest.raises(Broken):
             form(coordinator, {"history": kept}, lambda: failing(Broken("x" * 1000)))
         with pytest.raises(tenure.LeaseLostError):
@@ -100,25 +100,14 @@ def test_a_run_without_a_lease_is_no_completed_one(mode: Any) -> None:
         async def work() -> int:
             return 5
 
-        def steps() -> Any:
-            yield 5
-
-        async def async_steps() -> Any:
-            yield 5
-
-        async def collected() -> list[Any]:
-            return [item async for item in leader_only(tasks, "job", **how)(async_steps)()]
-
         leader_only(elector, "job", **how)(lambda: 5)()
-        list(leader_only(elector, "job", **how)(steps)())
         asyncio.run(leader_only(tasks, "job", **how)(work)())
-        asyncio.run(collected())
         if mode == "run_anyway":
             with pytest.raises(Broken):
                 leader_only(elector, "job", **how)(lambda: failing(Broken()))()
-    expected: list[Any] = [("skipped", None, "Unavailable")] * 4
+    expected: list[Any] = [("skipped", None, "Unavailable")] * 2
     if mode == "run_anyway":
-        expected = [("unled", None, None)] * 4 + [("unled", None, "Broken")]
+        expected = [("unled", None, None)] * 2 + [("unled", None, "Broken")]
     assert [(run.status, run.token, run.error_type) for run in memory.runs()] == expected
     assert all(run.ended_at is not None for run in memory.runs())
 

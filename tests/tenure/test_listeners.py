@@ -60,7 +60,7 @@ def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
     notes = Notes()
     coordinator: Any = FakeCoordinator()
     to: dict[str, Any] = {"listeners": [notes]}
-    assert form(coordinator, to, lambda: 5) in (5, [5])
+    assert form(coordinator, to, lambda: 5) == 5
     assert notes.take() == [("elected", "", 1), ("released", "completed", 1)]
     error = Broken("mine")
     with pytest.raises(Broken):

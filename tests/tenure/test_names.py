@@ -15,7 +15,6 @@ from tenure import (
     AsyncLeaderGroupElector,
     Coordinator,
     ElectionOptions,
-    GroupElectionOptions,
     LeaderElector,
     LeaderGroupElector,
     UsageError,
@@ -106,39 +105,53 @@ def test_a_bad_name_is_refused_before_anything_is_asked(kind: Any) -> None:
     assert not coordinator.acquired
 
 
-def test_each_kind_of_elector_takes_its_own_options() -> None:
+@pytest.mark.parametrize("kind", EVERY)
+def test_every_elector_asks_for_its_max_leaders(kind: Any) -> None:
     coordinator: Any = FakeCoordinator()
-    for kind in SINGLE:
-        with pytest.raises(UsageError, match="ElectionOptions"):
-            kind(coordinator, GroupElectionOptions())
-    for kind in GROUPS:
-        assert kind(coordinator).options.max_leaders == 2
-        with pytest.raises(UsageError, match="GroupElectionOptions"):
-            kind(coordinator, ElectionOptions())
+    for options in (None, ElectionOptions(max_leaders=5)):
+        led(kind(coordinator, options), "job")
+    assert [request["max_leaders"] for request in coordinator.acquired] == [2 if kind in GROUPS else 1, 5]
+    with pytest.raises(UsageError, match="ElectionOptions"):
+        kind(coordinator, {"max_leaders": 5})
 
 
-def test_a_group_asks_for_as_many_leaders_as_it_may_have() -> None:
-    for kind in GROUPS:
-        coordinator: Any = FakeCoordinator()
-        led(kind(coordinator, GroupElectionOptions(max_leaders=5)), "job")
-        assert coordinator.acquired[0]["max_leaders"] == 5
+def test_latches_share_the_slots_of_a_name(tenure_local: Coordinator) -> None:
+    options = ElectionOptions(max_leaders=2)
+    with tenure.LeaderLatch(tenure_local, options) as one, tenure.LeaderLatch(tenure_local, options) as other:
+        for latch in (one, other):
+            latch.start("job")
+            assert latch.wait(20)
+        assert one.is_leader
+
+
+def test_several_leaders_are_refused_where_one_is_needed(tenure_local: Coordinator) -> None:
+    options = ElectionOptions(max_leaders=2)
+    makers: list[Any] = [
+        lambda: tenure.StrategicLeaderElector(tenure_local, options),
+        lambda: tenure.leader_scheduled(LeaderGroupElector(tenure_local), "job", every=60),
+        lambda: tenure.recipes.MigrationGate(tenure_local, options),
+        lambda: tenure.recipes.Supervisor(tenure_local, list, print, options=options),
+    ]
+    for make in makers:
+        with pytest.raises(UsageError, match=r"max_leaders=2, but .* one leader"):
+            make()
 
 
 @pytest.mark.parametrize("bad", [0, -1, 1025, True, 1.5, "2"])
 @pytest.mark.shows("B6")
 def test_max_leaders_out_of_range_is_refused(bad: Any) -> None:
     with pytest.raises(UsageError, match="max_leaders"):
-        GroupElectionOptions(max_leaders=bad)
+        ElectionOptions(max_leaders=bad)
 
 
 @pytest.mark.shows("B6")
 def test_both_ends_of_max_leaders_are_taken() -> None:
-    assert [GroupElectionOptions(limit).max_leaders for limit in (1, 1024)] == [1, 1024]
+    assert [ElectionOptions(max_leaders=limit).max_leaders for limit in (1, 1024)] == [1, 1024]
 
 
 @pytest.mark.shows("F1")
 def test_a_group_that_nobody_leads_has_all_its_slots_free(tenure_local: Coordinator) -> None:
-    elector = LeaderGroupElector(tenure_local, GroupElectionOptions(3))
+    elector = LeaderGroupElector(tenure_local, ElectionOptions(max_leaders=3))
     state = elector.group_state("job")
     assert (state.max_leaders, state.active_count, state.available_slots) == (3, 0, 3)
     with elector.leading("job"):
@@ -149,24 +162,22 @@ def test_a_group_that_nobody_leads_has_all_its_slots_free(tenure_local: Coordina
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("C7")
 def test_the_node_id_is_hostname_and_pid_unless_said_otherwise(kind: Any, tenure_local: Coordinator) -> None:
-    options = GroupElectionOptions if kind in GROUPS else ElectionOptions
     said = iter(["first", "second"])
     assert led(kind(tenure_local), "job").node_id == identity.host_and_pid()
-    assert led(kind(tenure_local, options(node_id="me")), "job").node_id == "me"
-    elector = kind(tenure_local, options(node_id=lambda: next(said)))
+    assert led(kind(tenure_local, ElectionOptions(node_id="me")), "job").node_id == "me"
+    elector = kind(tenure_local, ElectionOptions(node_id=lambda: next(said)))
     assert [led(elector, "job").node_id for _ in range(2)] == ["first", "second"]
-    drawn = kind(tenure_local, options(node_id=identity.random()))
+    drawn = kind(tenure_local, ElectionOptions(node_id=identity.random()))
     assert led(drawn, "job").node_id == led(drawn, "job").node_id
     composed = identity.composed("eu", identity.host_and_pid)
-    assert led(kind(tenure_local, options(node_id=composed)), "job").node_id == f"eu/{identity.host_and_pid()}"
+    assert led(kind(tenure_local, ElectionOptions(node_id=composed)), "job").node_id == f"eu/{identity.host_and_pid()}"
     assert identity.host_and_pid().endswith(f":{os.getpid()}")
 
 
 @pytest.mark.parametrize("kind", EVERY)
 def test_a_node_id_that_cannot_be_shown_is_refused_and_holds_nothing(kind: Any, tenure_local: Coordinator) -> None:
-    options = GroupElectionOptions if kind in GROUPS else ElectionOptions
     with pytest.raises(UsageError, match="node_id"):
-        options(node_id="")
+        ElectionOptions(node_id="")
 
     def broken() -> str:
         raise LookupError("no identity")
@@ -174,9 +185,9 @@ def test_a_node_id_that_cannot_be_shown_is_refused_and_holds_nothing(kind: Any, 
     unshowable: list[Any] = ["", "x" * 256, "a\nb", 7]
     for wrong in unshowable:
         with pytest.raises(UsageError, match="node_id"):
-            led(kind(tenure_local, options(node_id=itertools.repeat(wrong).__next__)), "job")
+            led(kind(tenure_local, ElectionOptions(node_id=itertools.repeat(wrong).__next__)), "job")
     with pytest.raises(LookupError, match="no identity"):
-        led(kind(tenure_local, options(node_id=broken)), "job")
+        led(kind(tenure_local, ElectionOptions(node_id=broken)), "job")
     assert not list(tenure_local.leases())
 
 
@@ -196,10 +207,9 @@ def test_the_workers_version_is_kept_with_the_lease_and_shown(kind: Any, tenure_
         return shown()
 
     look = shown if kind in BLOCKING else shown_async
-    options = GroupElectionOptions if kind in GROUPS else ElectionOptions
     outcomes = []
     for version in (None, "1.4.2"):
-        outcome = kind(tenure_local, options(worker_version=version)).run_if_leader("job", look)
+        outcome = kind(tenure_local, ElectionOptions(worker_version=version)).run_if_leader("job", look)
         outcomes.append(outcome if kind in BLOCKING else asyncio.run(_waited(outcome)))
     assert outcomes == [[None], ["1.4.2"]]
 

@@ -27,6 +27,7 @@ def test_the_defaults_are_the_contract() -> None:
         "auto_extend": False,
         "on_lost": None,
         "worker_version": None,
+        "max_leaders": 1,
     }
 
 

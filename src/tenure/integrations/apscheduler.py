@@ -18,7 +18,7 @@ from tenure._extras import extra
 from tenure.cluster.client import Coordinator
 from tenure.cluster.errors import CoordinationError, LeaseLostError
 from tenure.latch import LeaderLatch
-from tenure.options import ElectionOptions
+from tenure.options import ElectionOptions, require_one_leader
 
 with extra("apscheduler"):
     from apscheduler.events import EVENT_JOB_MAX_INSTANCES, EVENT_JOB_SUBMITTED, JobSubmissionEvent
@@ -65,6 +65,7 @@ class _LeaderMixin(BaseScheduler):
         self._unsure: dict[str, tuple[int, datetime | None]] = {}
         options = leader_options or ElectionOptions(lease_time=3.0)
         self._latch = LeaderLatch(coordinator, options, on_elected=lambda lease: self.wakeup())
+        require_one_leader(self._latch.options, "a scheduler")
         kwargs["job_defaults"] = {"misfire_grace_time": MISFIRE_GRACE_S, **kwargs.get("job_defaults", {})}
         super().__init__(*args, **kwargs)
 
