@@ -35,6 +35,12 @@ class GuardedCommand:
         self._deadline = 0.0
         self._pid = 0
         self._failed = False
+        self._killed = False
+
+    @property
+    def cut_off(self) -> bool:
+        """Whether the command was ended by a signal from here."""
+        return self._killed or self.interrupted != 0
 
     @property
     def ran(self) -> bool:
@@ -90,6 +96,7 @@ class GuardedCommand:
             if words[0] == "started":
                 self._pid = int(words[1])
             self._failed = self._failed or words[0] in ("failed", "late")
+            self._killed = self._killed or (words[0] == "ending" and words[1] != "leftovers")
             self.reports.put_nowait(words)
         if not data:
             self._loop.remove_reader(self._status)
@@ -117,6 +124,7 @@ class GuardedCommand:
 
     def kill_orphan(self) -> bool:
         """Kill the command after its guard has ended without a report. Returns whether it is gone."""
+        self._killed = True
         if not self._pid:
             return True
         until = time.monotonic() + _ORPHAN_PATIENCE_S

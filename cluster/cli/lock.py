@@ -12,7 +12,7 @@ import errno
 import os
 import shutil
 import signal
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -128,14 +128,14 @@ async def _lock(args: argparse.Namespace) -> int:
         lease = await until_signal(acquiring, signals)
         if lease is None:
             return await _refused(coordinator, args)
-        return await run_under_lease(lease, args, signals)
+        return await _run_and_release(lease, args, signals)
     finally:
         await coordinator.close()
 
 
 async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]) -> T:
     """Return the result of ``work``. A signal cancels it and raises ``Signalled``. A lease or coordinator that still arrives is closed."""
-    task, number = asyncio.ensure_future(work), asyncio.ensure_future(_ending(signals))
+    task, number = asyncio.ensure_future(work), asyncio.ensure_future(next_ending(signals))
     await asyncio.wait({task, number}, return_when=asyncio.FIRST_COMPLETED)
     if not number.done():
         number.cancel()
@@ -153,7 +153,7 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
     raise Signalled(number.result())
 
 
-async def _ending(signals: asyncio.Queue[int]) -> int:
+async def next_ending(signals: asyncio.Queue[int]) -> int:
     """Return the next signal that ends a program by default. SIGWINCH, a terminal's new size, does not."""
     while (number := await signals.get()) == signal.SIGWINCH:
         pass
@@ -186,18 +186,8 @@ async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> i
     return complain(f"{args.name!r} was not granted: {who}{waited}", hint, EXIT_NOT_GRANTED)
 
 
-async def run_under_lease(
-    lease: AsyncLease,
-    args: argparse.Namespace,
-    signals: asyncio.Queue[int],
-    succeeded: Callable[[AsyncLease], Awaitable[int]] | None = None,
-) -> int:
-    """Run the command under ``lease``, then release it. Returns the exit status.
-
-    ``succeeded`` is called after a command that has done its work, while the lease is still held, and returns the exit status then. Many
-    programs exit with 0 when a signal ends them early, so one that got such a signal has not done it.
-    """
-    command = GuardedCommand()
+async def run_guarded(command: GuardedCommand, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+    """Run the command under ``lease``, and return the exit status. Raises CoordinationError if a part of the command may still run."""
     lease_time = float(args.lease_time)
     kill_lead = min(0.5, lease_time / 10)
     try:
@@ -212,14 +202,17 @@ async def run_under_lease(
             kill_lead=kill_lead,
             grace=args.grace,
         )
-        status = await _attend(command, lease, signals, lease_time / 20)
-        if status == 0 and succeeded is not None:
-            status = 128 + command.interrupted if command.interrupted else await succeeded(lease)
+        return await _attend(command, lease, signals, lease_time / 20)
     except (LeaseLostError, OSError) as error:
         # ``close`` makes the guard end what still runs.
-        status = report_error(error, EXIT_FAILURE)
+        return report_error(error, EXIT_FAILURE)
     finally:
         command.close()
+
+
+async def _run_and_release(lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+    command = GuardedCommand()
+    status = await run_guarded(command, lease, args, signals)
     # Release the lease only now, when nothing of the command runs any more.
     try:
         await lease.release(_outcome(command, status))

@@ -44,7 +44,7 @@ COMMANDS: dict[str, str] = {
     "recover": "continue with a surviving node after the majority is lost for good",
 }
 # These are not in this package: they need what stands above it.
-ELSEWHERE = {"web": "tenure.web.command"}
+ELSEWHERE = {"once": "tenure._once_command", "web": "tenure.web.command"}
 # These run a command of the user's, which follows "--".
 TAKES_COMMAND = ("lock", "once")
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from tenure.cluster.client import replies
 from tenure.cluster.client.arguments import AcquireSpec
 from tenure.cluster.client.dispatcher import ASK_TIMEOUT_MIN_S
-from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest
+from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest, renew_alone
 from tenure.cluster.client.lease_state import LeaseSession, LeaseState, local_deadline
 from tenure.cluster.client.renewal import Session, Sessions
 from tenure.cluster.client.replies import Grant, Reply
@@ -61,8 +61,14 @@ class AcquireRequest(Request):
         self._sessions = sessions
         self._timeout_s = timeout_s
         self._many = many
-        self._acq_id = sessions.dispatcher.new_id()
         self.spec = spec
+        self._acq_id = self._new_id()
+        # A lease cannot run out while other leases keep its session alive.
+        self._in_session = spec.auto_extend and spec.free_early
+
+    def _new_id(self) -> bytes:
+        """The report of a dead client ends the leases whose ids name that client."""
+        return self._dispatcher.new_id(anonymous=not self.spec.free_early)
 
     def begin(self) -> None:
         if self.phase is not Phase.WAITING:
@@ -83,7 +89,7 @@ class AcquireRequest(Request):
     def ask(self) -> bool:
         if self._many or self._timeout_s < ASK_TIMEOUT_MIN_S:
             return False
-        if self.spec.auto_extend:
+        if self._in_session:
             self.session = self._sessions.of(self) if self.blocks else None
             if self.session is None or not self.session.admits(self):
                 self.session = None
@@ -111,7 +117,7 @@ class AcquireRequest(Request):
             step()
 
     def _ask(self) -> None:
-        if self.spec.auto_extend:
+        if self._in_session:
             self._sessions.join(self)
         else:
             self._dispatcher.submit(self, self.limit)
@@ -275,7 +281,7 @@ class AcquireRequest(Request):
         for name in self.spec.names:
             # One request for each name, so that all of them are sent before the new acquisition.
             self._give_back([name], self.session)
-        self._acq_id, self.unknown = self._dispatcher.new_id(), False
+        self._acq_id, self.unknown = self._new_id(), False
         self._ask()
 
     # Grants.
@@ -296,6 +302,9 @@ class AcquireRequest(Request):
         for name, (token, slot, remaining_ms, revoked) in zip(spec.names, granted, strict=True):
             lease = LeaseState(self._held, name, self._acq_id, token, slot, spec.node_id, spec.lease_ms, spec.auto_extend)
             lease.own_deadline = local_deadline(base, remaining_ms)
+            lease.free_early = spec.free_early
+            if spec.auto_extend and not self._in_session:
+                renew_alone(dispatcher, self._held, lease)
             if revoked:
                 lease.end(LossReason.REVOKED)
             stale = stale or late_s > STALE_SHARE * remaining_ms / 1000

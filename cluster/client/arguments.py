@@ -48,6 +48,7 @@ class AcquireSpec(NamedTuple):
     auto_extend: bool
     metadata: bytes
     node_id: bytes
+    free_early: bool
 
 
 def name(value: object, field: str = "name") -> bytes:
@@ -244,11 +245,12 @@ def acquire_spec(
     meta: object,
     node: object,
     default_node: bytes,
+    free_early: object = True,
 ) -> AcquireSpec:
     """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
     given = (lease_time, wait_time, leaders, min_lease_time, auto_extend)
     numbers = (_checked_numbers if _HASHABLE.issuperset(map(type, given)) else grant_numbers)(*given)
-    return AcquireSpec(names, *numbers, metadata(meta), default_node if node is None else node_id(node))
+    return AcquireSpec(names, *numbers, metadata(meta), default_node if node is None else node_id(node), flag(free_early, "free_early"))
 
 
 def grant_numbers(

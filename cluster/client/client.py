@@ -149,12 +149,14 @@ class Client:
         auto_extend: object,
         metadata: object,
         node_id: object,
+        free_early: object,
         timeout: object,
     ) -> AcquireRequest:
         """The request for one name, not yet begun. Raises UsageError for a bad argument, and as ``check_open``."""
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, self.node_id
-        )
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, self.node_id,
+            free_early,
+        )  # fmt: skip
         self.check_open("acquire")
         return AcquireRequest(self.sessions, spec, self.timeout(timeout))
 
@@ -169,6 +171,11 @@ class Client:
         """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
         dispatcher = self.dispatcher
         outcome, until = Outcome(outcome), lease.deadline()
+        if not lease.free_early and outcome in (Outcome.CANCELLED, Outcome.LOST):
+            # The work was cut off, and a part of it may go on elsewhere. Stop renewing, and let the lease run out.
+            lease.give_back()
+            self.held.remove(lease)
+            return None
         try:
             reason = lease.give_back()
             if reason is None or dispatcher.stopped:

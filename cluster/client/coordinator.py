@@ -71,6 +71,7 @@ class Coordinator(CandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
+        free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> Lease | None:
         """Get a lease on ``name``, or None if it is not granted within ``wait_time``.
@@ -86,6 +87,7 @@ class Coordinator(CandidateVerbs):
             auto_extend: renew the lease in the background until it is released or lost.
             metadata: a mapping that can be written as JSON, at most 4096 bytes. ``leases`` shows it.
             node_id: the name that people see for the holder. None: the coordinator's.
+            free_early: with False, the lease runs out if this process dies, or if you release it as ``CANCELLED`` or ``LOST``.
             timeout: seconds to find out what happened, in addition to ``wait_time``. None: the coordinator's.
 
         Raises:
@@ -95,7 +97,9 @@ class Coordinator(CandidateVerbs):
             ProtocolError: the other side does not speak this protocol.
         """
         client = self._client
-        request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
+        request = client.acquisition(
+            name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, free_early, timeout
+        )
         try:
             leases = client.run(request)
             # Made inside the ``try``: Ctrl-C may come until the very return.
@@ -141,7 +145,7 @@ class Coordinator(CandidateVerbs):
         node_id: str | None = None,
         timeout: arguments.Seconds | None = None,
     ) -> LeaseSet | None:
-        """Get leases on all of ``names`` in one step, or on none. 1 to 64 different names; all other arguments as in ``acquire``.
+        """Get leases on all of ``names`` in one step, or on none. 1 to 64 different names; its other arguments as in ``acquire``.
 
         The request waits in the queues of all names at once, so no order of names can cause a deadlock.
         """
@@ -361,11 +365,14 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
+        free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
         client = self._client
-        request = client.acquisition(name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, timeout)
+        request = client.acquisition(
+            name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, free_early, timeout
+        )
         try:
             leases = await client.run_async(request)
             return None if leases is None else AsyncLease(client, leases[0])

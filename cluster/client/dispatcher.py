@@ -295,9 +295,10 @@ class Dispatcher(LinkOwner):
                     request.on_malformed()
         self.pump()
 
-    def new_id(self) -> bytes:
-        """Return 16 bytes that nobody else has: half of them name this client, the others are unpredictable. From any thread."""
-        return self._own_half + self._env.entropy(ID_BYTES - CLIENT_KEY_BYTES)
+    def new_id(self, *, anonymous: bool = False) -> bytes:
+        """Return 16 bytes that nobody else has or can predict. Half of them name this client, unless ``anonymous``. From any thread."""
+        own = b"" if anonymous else self._own_half
+        return own + self._env.entropy(ID_BYTES - len(own))
 
     def wall(self) -> float:
         return self._env.wall()

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tenure.cluster.client import replies
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.lease_requests import AbandonRequest, ExtendRequest
+from tenure.cluster.client.lease_requests import AbandonRequest, renew_alone
 from tenure.cluster.client.lease_state import LeaseSession, LeaseState, local_deadline
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
@@ -172,7 +172,7 @@ class ResumeRequest(HandOverRequest):
         lease = self._state = LeaseState(held, name, self._new_id, token, slot, node_id, lease_ms, auto_extend)
         lease.own_deadline = deadline
         if auto_extend:
-            lease.renew = lambda: dispatcher.start(ExtendRequest(dispatcher, held, lease, lease_ms, self._timeout_s), None)
+            renew_alone(dispatcher, held, lease)
         held.add(lease, None)
         if isinstance(self.waiter, TaskWaiter):
             self.waiter.gone = self._undelivered

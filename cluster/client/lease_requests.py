@@ -9,7 +9,7 @@ from typing import Any
 from tenure.cluster.client import replies
 from tenure.cluster.client.dispatcher import ASK_TIMEOUT_MIN_S, Dispatcher
 from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.lease_state import LeaseSession, LeaseState, local_deadline
+from tenure.cluster.client.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.request import Request
@@ -287,3 +287,9 @@ class ReleaseRequest(CallerRequest):
 
     def on_stopped(self) -> None:
         self.finish(None, replies.closing(self.about, applied_unknown=True))
+
+
+def renew_alone(dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState) -> None:
+    """Let the lease's own timer renew it, without a session. Each renewal is retried until the next one is due."""
+    timeout_s = lease.lease_ms / 1000 * RENEW_AT
+    lease.renew = lambda: dispatcher.start(ExtendRequest(dispatcher, held, lease, lease.lease_ms, timeout_s), None)

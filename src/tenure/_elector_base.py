@@ -76,6 +76,7 @@ class ElectorBase:
             "max_leaders": options.max_leaders,
             "min_lease_time": options.min_lease_time,
             "auto_extend": options.auto_extend,
+            "free_early": options.free_early,
             "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
         }
 

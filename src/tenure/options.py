@@ -39,6 +39,8 @@ class ElectionOptions:
         worker_version: the release of your program, 1 to 64 bytes of printable text. ``coordinator.leases`` and ``tenure leases``
             show it.
         max_leaders: how many may lead at once, one per slot, 1 to 1024. If callers differ, the smallest number counts.
+        free_early: with False, the name stays taken until the lease is over if the work is killed, interrupted or cancelled. Use it
+            for work that can outlive its process, such as a statement in a database.
 
     Raises:
         UsageError: a bad value. The message names the field, the value and the unit.
@@ -55,9 +57,11 @@ class ElectionOptions:
     on_lost: OnLost | None = None
     worker_version: str | None = None
     max_leaders: int = 1
+    free_early: bool = True
 
     def __post_init__(self) -> None:
         arguments.grant_numbers(self.lease_time, self.wait_time, self.max_leaders, self.min_lease_time, self.auto_extend)
+        arguments.flag(self.free_early, "free_early")
         lease_s = _seconds(self.lease_time)
         if self.node_id is not None and not callable(self.node_id):
             arguments.node_id(self.node_id)

@@ -10,7 +10,7 @@ import pytest
 import tenure as api
 from tests.cli.support_cli import is_one_line, start, tenure
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support_cluster import NodeGroup, free_ports
 
 
 class Machine:
@@ -87,7 +87,8 @@ def test_who_waits_learns_for_whom_and_gets_75_when_its_time_is_over(machine: Ma
 
 def test_a_command_that_exits_with_0_after_term_is_not_done(machine: Machine) -> None:
     """As many programs do that stop in good order: a deployment that ends one in the middle of a migration must not skip the rest."""
-    first = machine.start("graceful", then=f"trap 'exit 0' TERM; echo ready >> {machine.log}; while :; do sleep 0.05; done")
+    script = f"trap 'exit 0' TERM; echo ready >> {machine.log}; while :; do sleep 0.05; done"
+    first = machine.start("graceful", "--lease-time", "1", then=script)
     eventually(lambda: "ready" in machine.ran(), 20.0, "the first one runs")
     first.terminate()
     first.communicate(timeout=30)
@@ -98,13 +99,13 @@ def test_a_command_that_exits_with_0_after_term_is_not_done(machine: Machine) ->
 
 def test_the_history_says_how_each_command_ended(machine: Machine) -> None:
     assert machine.run("tried", then="exit 3").returncode == 3
-    stopped = machine.start("tried", then="sleep 60")
+    stopped = machine.start("tried", "--lease-time", "1", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 2, 20.0, "the second one runs")
     stopped.terminate()
     stopped.communicate(timeout=30)
     assert machine.run("tried").returncode == 0
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
-        assert [period.reason for period in coordinator.lease_history("tried")] == ["completed", "cancelled", "failed"]
+        assert [period.reason or period.end for period in coordinator.lease_history("tried")] == ["completed", "expired", "failed"]
 
 
 def test_again_runs_what_was_done_before(machine: Machine) -> None:
@@ -143,3 +144,23 @@ def test_a_name_that_leaves_no_room_for_its_record_is_refused(machine: Machine) 
     refused = machine.run("n" * 251)
     assert refused.returncode == 2
     assert "at most 250 characters" in refused.stderr
+
+
+@pytest.mark.shows("J25")
+def test_ephemeral_nodes_are_refused_unless_allowed(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with api.join(address, single=True, ephemeral=True):
+        refused = tenure(["once", "fix", "--connect", address, "--", "echo", "ran"], tmp_path)
+        assert (refused.returncode, refused.stdout) == (2, "")
+        assert "--allow-ephemeral" in refused.stderr
+        assert tenure(["once", "fix", "--connect", address, "--allow-ephemeral", "--", "echo", "ran"], tmp_path).stdout == "ran\n"
+
+
+def test_term_ends_a_call_that_waits(machine: Machine) -> None:
+    with api.connect(machine.env["TENURE_CONNECT"]) as coordinator, api.LeaderElector(coordinator).leading("taken"):
+        waits = machine.start("taken")
+        eventually(lambda: coordinator.state("taken").waiters == 1, 20.0, "it waits")
+        waits.terminate()
+        waits.communicate(timeout=30)
+    assert waits.returncode == 128 + 15
+    assert machine.ran() == []

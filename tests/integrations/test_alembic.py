@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.support_cli import environ
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, Terminal, ports_of, the_one_of
 from tests.support import eventually
@@ -108,3 +109,31 @@ def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes
         first.end(signal.SIGKILL)
     assert_started(second)
     assert replicas.calls() == 2
+
+
+FIX = "INSERT INTO fixes SELECT 1 FROM pg_sleep(1.5) WHERE NOT EXISTS (SELECT FROM fixes)"
+GATE = """
+import signal, subprocess, sys, tenure
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+name, endpoints, *command = sys.argv[1:]
+with tenure.connect(endpoints) as coordinator:
+    gate = tenure.recipes.MigrationGate(coordinator, tenure.ElectionOptions(wait_time=30, lease_time=3, auto_extend=True))
+    assert gate.run(name, lambda: subprocess.run(command, check=True)).applied
+"""
+
+
+@pytest.mark.shows("J5")
+@pytest.mark.parametrize(("form", "number"), [("once", signal.SIGKILL), ("once", signal.SIGTERM), ("gate", signal.SIGTERM)])
+def test_statement_that_outlives_its_client_is_applied_once(tenure_group: NodeGroup, database: str, form: str, number: int) -> None:
+    tenure_group.start()
+    name, endpoints = f"fix-{form}-{number}", tenure_group.endpoints
+    once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "3", "--"]
+    gate = ["-c", GATE, name, endpoints]
+    command = [sys.executable, *(once if form == "once" else gate), f"{find_programs()}/psql", database, "-c", FIX]
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute("DROP TABLE IF EXISTS fixes; CREATE TABLE fixes (id INTEGER)")
+        with subprocess.Popen(command, env=environ()) as first:
+            eventually(lambda: connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'").rowcount == 1, 20.0)
+            first.send_signal(number)
+        subprocess.run(command, env=environ(), check=True, timeout=30)
+        assert connection.execute("SELECT FROM fixes").rowcount == 1

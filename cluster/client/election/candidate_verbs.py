@@ -109,6 +109,7 @@ class CandidateVerbs(Verbs):
         wait_time: arguments.Seconds = 0.0,
         min_lease_time: arguments.Seconds = 0.0,
         auto_extend: bool = False,
+        free_early: bool = True,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         timeout: arguments.Seconds | None = None,
@@ -131,7 +132,7 @@ class CandidateVerbs(Verbs):
         client = self._client
         client.check_blocking()
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id, free_early
         )
         way, claim = ElectedAcquire(client, name, strategy, claim_timeout, spec, timeout), None
         try:
@@ -177,6 +178,7 @@ class AsyncCandidateVerbs(AsyncVerbs):
         wait_time: arguments.Seconds = 0.0,
         min_lease_time: arguments.Seconds = 0.0,
         auto_extend: bool = False,
+        free_early: bool = True,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         timeout: arguments.Seconds | None = None,
@@ -184,7 +186,7 @@ class AsyncCandidateVerbs(AsyncVerbs):
         """See ``Coordinator.acquire_elected``. The strategy runs in the calling task."""
         client = self._client
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id, free_early
         )
         way = ElectedAcquire(client, name, strategy, claim_timeout, spec, timeout)
         while True:
