@@ -6,8 +6,10 @@ writes the second: what operators want.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import threading
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta, timezone
@@ -22,6 +24,8 @@ from tenure.cluster.errors import UsageError, VersionConflictError
 
 Outcome = Literal["completed", "failed"]
 RUNS_KEPT: Final = 20
+# A run is written down a moment before its function is called. ``pause`` gives such a run this long to get going.
+STARTING_S: Final = 0.25
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _UNREADABLE: Final = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 
@@ -112,6 +116,10 @@ class RunLog:
         run = ScheduledRun(at(due_ms), at(now_ms), None, "running", node_id, token)
         return RunLog(max(due_ms, self.last_ms or 0), (run, *self.runs[: RUNS_KEPT - 1]))
 
+    def left_out(self) -> RunLog:
+        """The newest run does not begin after all."""
+        return replace(self, runs=self.runs[1:])
+
     def end(self, now_ms: int, outcome: Outcome) -> RunLog:
         return replace(self, runs=(replace(self.runs[0], ended=at(now_ms), outcome=outcome), *self.runs[1:]))
 
@@ -156,6 +164,11 @@ def _text(value: Any) -> Any:
 
 def _foreign(key: str) -> UsageError:
     return UsageError(f"the record {key!r} was not written by a schedule", "give the schedule another name, or delete it")
+
+
+def _starting_s(name: str, record: Record | None) -> float:
+    runs = RunLog.read(name, record).runs
+    return STARTING_S if runs and runs[0].outcome == "running" else 0.0
 
 
 def _ms(moment: datetime) -> int:
@@ -217,6 +230,7 @@ class Schedules(Verbs):
     def pause(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """Let no further run begin, in any process. A run that has begun goes on. Times that pass meanwhile are left out."""
         self._change(name, _pause, timeout)
+        threading.Event().wait(_starting_s(name, self._records.get(log_key(name), timeout=timeout)))
 
     def resume(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """End the pause. The next run is for the first time after now, whatever ``catch_up`` says."""
@@ -265,6 +279,7 @@ class AsyncSchedules(AsyncVerbs):
     async def pause(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """See ``Schedules.pause``."""
         await self._change(name, _pause, timeout)
+        await asyncio.sleep(_starting_s(name, await self._records.get(log_key(name), timeout=timeout)))
 
     async def resume(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """See ``Schedules.resume``."""

@@ -18,6 +18,15 @@ RETRY_MS: Final = 5_000
 AHEAD_MS: Final = 60_000
 # The shortest pause while it is another candidate's turn.
 AGAIN_MIN_MS: Final = 100
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 
 class Every:
@@ -44,7 +53,11 @@ class Cron:
         self._make: Any = cronsim.CronSim
         if not isinstance(expression, str):
             raise UsageError(f"cron is {type(expression).__name__}", 'give a text such as "30 4 * * *"')
-        self._expression = expression
+        self._expression = _NICKNAMES.get(expression.strip().lower(), expression)
+        if len(self._expression.split()) != 5:
+            # Some programs read a sixth field as the seconds, first or last, and others as the year.
+            hint = f'write "minute hour day month weekday", or one of {", ".join(_NICKNAMES)}; for seconds, give every='
+            raise UsageError(f"cron={expression!r} is not a cron expression with five fields", hint)
         self._zone = zone
         try:
             self.after(0)
@@ -78,7 +91,11 @@ def moment(at_ms: int, zone: tzinfo) -> datetime:
 def zone_of(value: object) -> tzinfo:
     """Return a time zone by its name, or the one that was given. Raises UsageError for anything else."""
     if isinstance(value, tzinfo):
-        return value
+        # A zone of pytz keeps its offset across a change of the clocks. Its name gives the right one.
+        name = getattr(value, "zone", None)
+        if name is None:
+            return value
+        value = name
     try:
         return ZoneInfo(str(value))
     except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -135,6 +152,11 @@ class Plan:
             after_ms = max(after_ms, self._asleep)
         newest = self._ticks.newest(now_ms)
         return newest if newest > after_ms else None
+
+    def between(self, last_ms: int | None, until_ms: int) -> tuple[int, int] | None:
+        """Return the first and the last time after ``last_ms`` and up to ``until_ms``; None if there is none."""
+        first = self._ticks.after(self._since if last_ms is None else last_ms)
+        return (first, self._ticks.newest(until_ms)) if first <= until_ms else None
 
     def sleep(self, now_ms: int, share: float, *, failed: bool) -> None:
         """Sleep until the next time plus a ``share`` of the jitter, or for a shorter time after a failure that can be caught up."""

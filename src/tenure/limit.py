@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
+import sys
 import threading
 from collections.abc import Callable
-from contextlib import AsyncContextDecorator, ContextDecorator
+from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, ExitStack
 from typing import Any, Generic, TypeVar
 
 from tenure._callables import check_async, check_sync
@@ -23,26 +23,48 @@ def _options(at_most: int, wait_time: float) -> ElectionOptions:
     return ElectionOptions(max_leaders=at_most, wait_time=wait_time, lease_time=10.0, auto_extend=True)
 
 
+def _owner() -> object:
+    """Return what enters and leaves a block: the frame of the ``with`` statement, or an exit stack.
+
+    Each of them ends its blocks in reverse order. A thread or a task does not: its generators may take turns.
+    """
+    frame = sys._getframe(2)
+    if frame.f_globals.get("__name__") == "contextlib" and isinstance(stack := frame.f_locals.get("self"), (ExitStack, AsyncExitStack)):
+        return stack
+    return frame
+
+
 class _Places(Generic[B]):
-    """The places that were taken, and by which thread or task."""
+    """The places that were taken, and by whom."""
 
     def __init__(self) -> None:
         self._taken: list[tuple[object, B]] = []
+        self._unclaimed = 0
         self._change = threading.RLock()
 
-    def add(self, who: object, place: B) -> None:
+    def add(self, owner: object, place: B) -> None:
         with self._change:
-            self._taken.append((who, place))
+            self._taken.append((owner, place))
 
-    def take(self, who: object) -> B:
-        """The newest place of ``who``, or else any. FastAPI leaves a dependency's ``with`` on another thread than it entered."""
+    def take(self, owner: object) -> list[B]:
+        """Return the places to end: the newest one of ``owner``.
+
+        A caller that leaves from another function than it entered has none. Its place ends when no block is open any more.
+        """
         with self._change:
-            own = [index for index, (owner, _) in enumerate(self._taken) if owner == who]
-            return self._taken.pop(own[-1] if own else -1)[1]
+            own = [index for index, (each, _) in enumerate(self._taken) if each is owner]
+            ended = [self._taken.pop(own[-1])[1]] if own else []
+            self._unclaimed += not own
+            if self._unclaimed >= len(self._taken):
+                ended += [place for _, place in self._taken]
+                self._taken, self._unclaimed = [], 0
+            return ended
 
 
 class Limit(ContextDecorator):
     """Let at most ``at_most`` callers in at once, over all processes: ``with limit:`` or ``@limit``. One object serves many threads.
+
+    Enter and leave in one ``with`` statement or exit stack. Otherwise a place stays taken until no block of this object is open.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
@@ -75,11 +97,13 @@ class Limit(ContextDecorator):
     def __enter__(self) -> Lease:
         body: Leading[Lease] = self._elector.leading(self._name)
         lease = body.__enter__()
-        self._places.add(threading.get_ident(), body)
+        self._places.add(_owner(), body)
         return lease
 
-    def __exit__(self, *raised: object) -> bool | None:
-        return self._places.take(threading.get_ident()).__exit__(*raised)  # type: ignore[arg-type, func-returns-value]
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        with ExitStack() as ending:
+            for place in self._places.take(_owner()):
+                ending.callback(place.__exit__, kind, error, trace)
 
 
 class AsyncLimit(AsyncContextDecorator):
@@ -98,8 +122,10 @@ class AsyncLimit(AsyncContextDecorator):
     async def __aenter__(self) -> AsyncLease:
         body = self._elector.leading(self._name)
         lease = await body.__aenter__()
-        self._places.add(asyncio.current_task(), body)
+        self._places.add(_owner(), body)
         return lease
 
-    async def __aexit__(self, *raised: object) -> bool | None:
-        return await self._places.take(asyncio.current_task()).__aexit__(*raised)  # type: ignore[arg-type, func-returns-value]
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        async with AsyncExitStack() as ending:
+            for place in self._places.take(_owner()):
+                ending.push_async_callback(place.__aexit__, kind, error, trace)

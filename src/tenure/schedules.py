@@ -86,7 +86,7 @@ def leader_scheduled(
         elector: its coordinator and options are used, except for ``wait_time``.
         name: the name to lead. The record ``schedule:<name>`` says which time was run for last.
         every: seconds, 0.1 s to 366 days: the multiples of it since 1970, UTC.
-        cron: five fields, in ``timezone``; needs the package ``cronsim``. Give either ``every`` or ``cron``.
+        cron: five fields or a name like ``@daily``, in ``timezone``; needs the extra ``cron``. Give either ``every`` or ``cron``.
         timezone: the time zone of ``cron``, such as ``"Europe/Berlin"``. A local time that a clock change leaves out runs when the new time
             begins; a daily time that comes twice runs the first time only.
         jitter: seconds, 0 s to 1 day. Each process waits a random part of it before it asks for the name.
@@ -137,6 +137,8 @@ class _ScheduleBase:
         self._ahead: int | None = None
         # The version of a request that must not be followed.
         self._void = 0
+        # The newest time that this process knows was run for. It still knows that when the raft group has forgotten.
+        self._seen_ms: int | None = None
 
     def _newest(self, record: Record | None) -> Record | None:
         """The record of the newest run that has begun."""
@@ -161,6 +163,7 @@ class _ScheduleBase:
 
     def _scheduled(self, record: Record | None, control: Control, lease: context.AnyLease | None) -> int | None:
         last = RunLog.read(self._full_name, self._newest(record)).last_ms
+        self._saw(last)
         now_ms = _now_ms()
         if last is not None and last - now_ms > AHEAD_MS and last != self._ahead:
             self._ahead = last
@@ -182,15 +185,22 @@ class _ScheduleBase:
             # The same raft group knows the last run, so it does not matter when the group was formed.
             return due
         known = self._plan.due(last, now_ms, control.resumed_ms, begun_ms)
-        if known != due:
+        if known != due and (doubt := self._plan.between(self._seen_ms, begun_ms)):
             log.warning(
-                "schedule.left_out name=%s due=%s formed=%s: the raft group was restored or formed after that time, and does not know "
-                "which earlier times were run for. Run by hand what nobody ran",
+                "schedule.left_out name=%s first=%s last=%s formed=%s: the raft group was restored or formed after these times, and does "
+                "not know whether they ran. Check that before you run one by hand",
                 self._full_name,
-                at(due).isoformat(),
-                at(begun_ms).isoformat(),
+                *(at(each).isoformat() for each in (*doubt, begun_ms)),
             )
         return known
+
+    def _saw(self, ran_ms: int | None) -> None:
+        if ran_ms is not None:
+            self._seen_ms = max(ran_ms, self._seen_ms or 0)
+
+    def _forbids(self, record: Record | None, control: Record | None) -> bool:
+        """Whether a pause came while the run was being written down. Look after that write: ``pause`` looks at the run after its own."""
+        return Control.read(self._full_name, control).paused and not self._requested(record, control)
 
     def _begin(self, due: int, record: Record | None, lease: context.AnyLease) -> RunLog:
         """Remember that the run is about to be written down, and return what to write."""
@@ -312,10 +322,15 @@ class Schedule(_ScheduleBase):
             return False
         log, expected = self._begin(due, record, lease), 0 if record is None else record.version
         written = records.put(self._key, log.encode(), lease=lease, expected_version=expected)
+        if self._forbids(record, records.get(self._control_key)):
+            records.put(self._key, log.left_out().encode(), lease=lease, expected_version=written.version)
+            self._writing.clear()
+            return False
         # The reply may have come after the end of the lease. Then this time is run for under the next lease.
         lease.check()
         self._writing.clear()
         self._begun = True
+        self._saw(due)
         outcome: Outcome = "failed"
         try:
             value = self.function(at(due).astimezone(self._plan.zone))
@@ -429,10 +444,15 @@ class AsyncSchedule(_ScheduleBase):
             return False
         log, expected = self._begin(due, record, lease), 0 if record is None else record.version
         written = await records.put(self._key, log.encode(), lease=lease, expected_version=expected)
+        if self._forbids(record, await records.get(self._control_key)):
+            await records.put(self._key, log.left_out().encode(), lease=lease, expected_version=written.version)
+            self._writing.clear()
+            return False
         # The reply may have come after the end of the lease. Then this time is run for under the next lease.
         lease.check()
         self._writing.clear()
         self._begun = True
+        self._saw(due)
         outcome: Outcome = "completed"
         error: Exception | None = None
         try:

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tenure.cluster.client.completion import completion_key, completion_value
+
 from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client import CandidateInfo, arguments
-from tenure.cluster.client.completion import completion_key, completion_value
 from tenure.cluster.client.election.candidates import checked
 from tenure.cluster.client.handover import ExportedLease
 from tenure.cluster.client.schedules import Control, RunLog, control_key, log_key

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, Terminal, ports_of, the_one_of
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
+from tests.support_postgres import find_programs
 from tests.system.support_metrics import fetch
 
 pytest.importorskip("alembic")
@@ -124,13 +127,13 @@ with tenure.connect(endpoints) as coordinator:
 
 @pytest.mark.shows("J5")
 @pytest.mark.parametrize(("form", "number"), [("once", signal.SIGKILL), ("once", signal.SIGTERM), ("gate", signal.SIGTERM)])
-def test_statement_that_outlives_its_client_is_applied_once(tenure_group: NodeGroup, database: str, form: str, number: int) -> None:
+def test_statement_that_outlives_its_client_is_applied_once(tenure_group: NodeGroup, postgres: str, form: str, number: int) -> None:
     tenure_group.start()
     name, endpoints = f"fix-{form}-{number}", tenure_group.endpoints
     once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "3", "--"]
     gate = ["-c", GATE, name, endpoints]
-    command = [sys.executable, *(once if form == "once" else gate), f"{find_programs()}/psql", database, "-c", FIX]
-    with psycopg.connect(database, autocommit=True) as connection:
+    command = [sys.executable, *(once if form == "once" else gate), f"{find_programs()}/psql", postgres, "-c", FIX]
+    with psycopg.connect(postgres, autocommit=True) as connection:
         connection.execute("DROP TABLE IF EXISTS fixes; CREATE TABLE fixes (id INTEGER)")
         with subprocess.Popen(command, env=environ()) as first:
             eventually(lambda: connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'").rowcount == 1, 20.0)

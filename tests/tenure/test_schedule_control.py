@@ -12,6 +12,7 @@ import pytest
 
 import tenure
 from tenure import leader_scheduled, schedules
+from tenure.cluster.client.records import Records
 from tenure.cluster.client.schedules import RUNS_KEPT
 from tenure.cluster.platform import wall_clock
 from tests.support import eventually
@@ -137,3 +138,33 @@ def test_the_end_of_a_pause_leaves_out_what_passed_meanwhile_and_nothing_else() 
         coordinator.schedules.pause("job")
         coordinator.schedules.resume("job")
         assert json.loads(coordinator.records.get("schedule/job").value)["resumed_ms"] > 0  # type: ignore[union-attr]
+
+
+@pytest.mark.shows("J20")
+def test_pause_stops_a_run_that_was_about_to_be_written_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    due: list[datetime] = []
+    paused, put = threading.Event(), Records.put
+
+    def pause_first(records: Records, key: str, *args: Any, **kwargs: Any) -> Any:
+        if key == "schedule:job" and not paused.is_set():
+            coordinator.schedules.pause("job")
+            paused.set()
+        return put(records, key, *args, **kwargs)
+
+    monkeypatch.setattr(Records, "put", pause_first)
+    with tenure.local() as coordinator:
+        with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(due.append):
+            assert paused.wait(20)
+        assert (due, coordinator.schedules.state("job").runs) == ([], ())
+
+
+@pytest.mark.shows("J25")
+def test_time_that_ran_is_not_in_doubt_after_the_group_forgot_it(caplog: pytest.LogCaptureFixture) -> None:
+    hour_ms, now_ms = 3_600_000, schedules._now_ms()
+    with tenure.local() as coordinator, tenure.LeaderElector(coordinator).leading("job") as lease:
+        schedule = leader_scheduled(tenure.LeaderElector(coordinator), "job", every=3600)(print)
+        schedule._plan.begin(now_ms - 5 * hour_ms)
+        ran_ms = (now_ms // hour_ms - 2) * hour_ms
+        schedule._due(coordinator.records.put("schedule:job", str(ran_ms).encode(), lease=lease), None)
+        assert schedule._due(None, None, lease) is None
+    assert f"first={datetime.fromtimestamp((ran_ms + hour_ms) // 1000, timezone.utc).isoformat()}" in caplog.text

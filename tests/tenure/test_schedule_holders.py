@@ -199,8 +199,7 @@ def test_what_was_run_for_before_a_restore_is_not_run_for_again(
             eventually(lambda: due or rests(schedule), 20)
     assert not due
     (said,) = [record.getMessage() for record in caplog.records if record.message.startswith("schedule.left_out name=job")]
-    # With ``catch_up="all"`` many times may be left out: all between these two.
-    first, formed = (datetime.fromisoformat(text) for text in re.findall(r"(?:due|formed)=(\S+\+00:00)", said))
+    first, formed = (datetime.fromisoformat(text) for text in re.findall(r"(?:first|formed)=(\S+\+00:00)", said))
     assert first < formed > datetime.now(timezone.utc) - timedelta(minutes=5)
 
 

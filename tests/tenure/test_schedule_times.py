@@ -17,7 +17,8 @@ import pytest
 import tenure
 from tenure import ElectionOptions, RankedStrategy, leader_scheduled, schedules
 from tenure._run import Run
-from tenure._schedule_times import AGAIN_MIN_MS, RETRY_MS, Plan
+from tenure._schedule_times import AGAIN_MIN_MS, RETRY_MS, Cron, Plan, moment, zone_of
+from tenure.cluster.errors import UsageError
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
@@ -197,3 +198,28 @@ def test_a_callable_that_gives_an_async_schedule_nothing_to_await_is_said(caplog
     with tenure.local() as coordinator:
         asyncio.run(main(coordinator))
     assert "cannot await it" in caplog.text
+
+
+def first_run(cron: str, zone: object = "UTC") -> str:
+    """The first time after noon of Saturday, 28 March 2026, the day before Europe's clocks change."""
+    pytest.importorskip("cronsim")
+    noon_ms = round(datetime(2026, 3, 28, 12, tzinfo=timezone.utc).timestamp() * 1000)
+    return f"{moment(Cron(cron, zone_of(zone)).after(noon_ms), timezone.utc):%Y-%m-%d %H:%M}"
+
+
+@pytest.mark.shows("J23")
+def test_cron_nicknames_mean_what_they_do_in_cron() -> None:
+    found = [first_run(name) for name in ("@hourly", "@daily", "@weekly", "@monthly", "@yearly")]
+    assert found == ["2026-03-28 13:00", "2026-03-29 00:00", "2026-03-29 00:00", "2026-04-01 00:00", "2027-01-01 00:00"]
+
+
+@pytest.mark.shows("J23")
+@pytest.mark.parametrize("cron", ["30 4 * * * *", "0 30 4 * * * 2026", "@reboot"])
+def test_cron_without_five_fields_is_refused(cron: str) -> None:
+    with pytest.raises(UsageError, match="five fields"):
+        first_run(cron)
+
+
+@pytest.mark.shows("J23")
+def test_pytz_zone_follows_the_change_of_the_clocks() -> None:
+    assert first_run("0 9 * * *", pytest.importorskip("pytz").timezone("Europe/Berlin")) == "2026-03-29 07:00"
