@@ -6,6 +6,7 @@ Knows: alembic's command, SQL, processes. Must not know: how ``once`` works.
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -131,12 +132,14 @@ def test_statement_that_outlives_its_client_is_applied_once(tenure_group: NodeGr
     tenure_group.start()
     name, endpoints = f"fix-{form}-{number}", tenure_group.endpoints
     once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "3", "--"]
+    psql = shutil.which("psql") or f"{find_programs()}/psql"
     gate = ["-c", GATE, name, endpoints]
-    command = [sys.executable, *(once if form == "once" else gate), f"{find_programs()}/psql", postgres, "-c", FIX]
+    command = [sys.executable, *(once if form == "once" else gate), psql, postgres, "-c", FIX]
+    sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
     with psycopg.connect(postgres, autocommit=True) as connection:
         connection.execute("DROP TABLE IF EXISTS fixes; CREATE TABLE fixes (id INTEGER)")
         with subprocess.Popen(command, env=environ()) as first:
-            eventually(lambda: connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'").rowcount == 1, 20.0)
+            eventually(lambda: connection.execute(sleeping).fetchall(), 20.0, "the statement runs")
             first.send_signal(number)
         subprocess.run(command, env=environ(), check=True, timeout=30)
-        assert connection.execute("SELECT FROM fixes").rowcount == 1
+        assert connection.execute("SELECT id FROM fixes").fetchall() == [(1,)]

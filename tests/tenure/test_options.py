@@ -28,6 +28,7 @@ def test_the_defaults_are_the_contract() -> None:
         "on_lost": None,
         "worker_version": None,
         "max_leaders": 1,
+        "free_early": True,
     }
 
 
