@@ -13,13 +13,15 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from typing import Any, Final, Literal
 
 from tenure.cluster._wire import is_valid_name
 from tenure.cluster.client import arguments, operations
 from tenure.cluster.client.client import AsyncVerbs, Clients, Verbs
 from tenure.cluster.client.records import AsyncRecords, Records
-from tenure.cluster.client.values import LeaderState, Record
+from tenure.cluster.client.steps import settled, without_loop
+from tenure.cluster.client.values import Record
 from tenure.cluster.errors import UsageError, VersionConflictError
 
 Outcome = Literal["completed", "failed"]
@@ -175,8 +177,17 @@ def _ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)
 
 
-def _state(name: str, log: Record | None, control: Record | None, held: LeaderState) -> ScheduleState:
-    wanted, token = Control.read(name, control), held.leader.token if held.leader is not None else 0
+async def _state(verbs: Schedules | AsyncSchedules, name: str, timeout: arguments.Seconds | None) -> ScheduleState:
+    get = partial(verbs._records.get, timeout=timeout)
+    holder = operations.state(name, True, verbs._client.dispatcher.wall)
+    wanted = Control.read(name, await settled(get(control_key(name))))
+    while True:
+        log = await settled(get(log_key(name)))
+        leader = (await settled(verbs._ask(holder, timeout))).leader
+        # A run may have begun or ended between the two.
+        if log == await settled(get(log_key(name))):
+            break
+    token = leader.token if leader is not None else 0
     runs = tuple(
         replace(run, outcome="unknown") if run.outcome == "running" and run.token != token else run
         for run in RunLog.read(name, log).runs
@@ -200,6 +211,17 @@ def _run_now(control: Control, newest: Record | None, now_ms: int) -> Control:
     return replace(control, run_after=token_of(newest))
 
 
+async def _change(verbs: Schedules | AsyncSchedules, name: str, change: Change, timeout: arguments.Seconds | None) -> None:
+    records, key = verbs._records, control_key(name)
+    while True:
+        newest = await settled(records.get(log_key(name), timeout=timeout))
+        found = await settled(records.get(key, timeout=timeout))
+        wanted = change(Control.read(name, found), newest, round(verbs._client.dispatcher.wall() * 1000))
+        with contextlib.suppress(VersionConflictError):
+            await settled(records.put(key, wanted.encode(), expected_version=found.version if found else 0, timeout=timeout))
+            return
+
+
 class Schedules(Verbs):
     """``coordinator.schedules``. Names are as stored, such as ``tenant:acme:report`` for a tenant's schedule.
 
@@ -213,14 +235,7 @@ class Schedules(Verbs):
 
     def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """Whether the schedule is paused, and what ran when. A schedule that has never run has no runs."""
-        holder = operations.state(name, True, self._client.dispatcher.wall)
-        control = self._records.get(control_key(name), timeout=timeout)
-        while True:
-            log = self._records.get(log_key(name), timeout=timeout)
-            held = self._client.ask(holder, timeout)
-            # A run may have begun or ended between the two.
-            if log == self._records.get(log_key(name), timeout=timeout):
-                return _state(name, log, control, held)
+        return without_loop(_state(self, name, timeout))
 
     def names(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> list[str]:
         """The schedules that have run, or that somebody has paused or asked to run, in the order of their names."""
@@ -229,12 +244,12 @@ class Schedules(Verbs):
 
     def pause(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """Let no further run begin, in any process. A run that has begun goes on. Times that pass meanwhile are left out."""
-        self._change(name, _pause, timeout)
+        without_loop(_change(self, name, _pause, timeout))
         threading.Event().wait(_starting_s(name, self._records.get(log_key(name), timeout=timeout)))
 
     def resume(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """End the pause. The next run is for the first time after now, whatever ``catch_up`` says."""
-        self._change(name, _resume, timeout)
+        without_loop(_change(self, name, _resume, timeout))
 
     def run_now(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """Ask for one run, even if the schedule is paused. One of the processes that have it begins within five seconds.
@@ -242,17 +257,7 @@ class Schedules(Verbs):
         If a run is under way, the new one follows it. If no process has the schedule, the first one to start it runs at once. If you ask
         again before the run begins, there is still one run.
         """
-        self._change(name, _run_now, timeout)
-
-    def _change(self, name: str, change: Change, timeout: arguments.Seconds | None) -> None:
-        key, wall = control_key(name), self._client.dispatcher.wall
-        while True:
-            newest = self._records.get(log_key(name), timeout=timeout)
-            found = self._records.get(key, timeout=timeout)
-            wanted = change(Control.read(name, found), newest, round(wall() * 1000))
-            with contextlib.suppress(VersionConflictError):
-                self._records.put(key, wanted.encode(), expected_version=found.version if found else 0, timeout=timeout)
-                return
+        without_loop(_change(self, name, _run_now, timeout))
 
 
 class AsyncSchedules(AsyncVerbs):
@@ -264,13 +269,7 @@ class AsyncSchedules(AsyncVerbs):
 
     async def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """See ``Schedules.state``."""
-        holder = operations.state(name, True, self._client.dispatcher.wall)
-        control = await self._records.get(control_key(name), timeout=timeout)
-        while True:
-            log = await self._records.get(log_key(name), timeout=timeout)
-            held = await self._client.ask_async(holder, timeout)
-            if log == await self._records.get(log_key(name), timeout=timeout):
-                return _state(name, log, control, held)
+        return await _state(self, name, timeout)
 
     async def names(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> list[str]:
         """See ``Schedules.names``."""
@@ -278,23 +277,13 @@ class AsyncSchedules(AsyncVerbs):
 
     async def pause(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """See ``Schedules.pause``."""
-        await self._change(name, _pause, timeout)
+        await _change(self, name, _pause, timeout)
         await asyncio.sleep(_starting_s(name, await self._records.get(log_key(name), timeout=timeout)))
 
     async def resume(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """See ``Schedules.resume``."""
-        await self._change(name, _resume, timeout)
+        await _change(self, name, _resume, timeout)
 
     async def run_now(self, name: str, *, timeout: arguments.Seconds | None = None) -> None:
         """See ``Schedules.run_now``."""
-        await self._change(name, _run_now, timeout)
-
-    async def _change(self, name: str, change: Change, timeout: arguments.Seconds | None) -> None:
-        key, wall = control_key(name), self._client.dispatcher.wall
-        while True:
-            newest = await self._records.get(log_key(name), timeout=timeout)
-            found = await self._records.get(key, timeout=timeout)
-            wanted = change(Control.read(name, found), newest, round(wall() * 1000))
-            with contextlib.suppress(VersionConflictError):
-                await self._records.put(key, wanted.encode(), expected_version=found.version if found else 0, timeout=timeout)
-                return
+        await _change(self, name, _run_now, timeout)

@@ -10,13 +10,11 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from types import FunctionType, MethodType
-from typing import Any, TypeVar
+from typing import Any
 
 from tenure.cluster.errors import UsageError
-
-T = TypeVar("T")
 
 _LAZY = "its body would run later, without the lease"
 _LATER = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
@@ -142,13 +140,3 @@ def _call_off(value: object) -> None:
 def _shown(action: Any) -> str:
     target = _innermost(action)
     return f"action {getattr(target, '__qualname__', None) or type(target).__qualname__}"
-
-
-def without_loop(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that blocks and never suspends, in this thread. So a blocking form can share the steps of its asyncio form."""
-    try:
-        steps.send(None)
-    except StopIteration as ended:
-        value: T = ended.value
-        return value
-    raise AssertionError("a blocking form was suspended")

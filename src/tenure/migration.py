@@ -9,10 +9,11 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, TypeAlias
 
 from tenure import results
-from tenure._callables import check_async, check_returned, check_sync, without_loop
+from tenure._callables import check_async, check_returned, check_sync
 from tenure._elector_base import AnyCoordinator
 from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.client import Record, arguments, clock_of
+from tenure.cluster.client.steps import without_loop
 from tenure.cluster.errors import CoordinationError, LeaseLostError, UsageError
 from tenure.cluster.protocol.limits import NAME_MAX_BYTES
 from tenure.context import assert_leader

@@ -13,6 +13,7 @@ import functools
 import inspect
 import logging
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import datetime, timedelta, timezone, tzinfo
@@ -26,6 +27,7 @@ from tenure._schedule_times import AHEAD_MS, RETRY_MS, CatchUp, Plan, zone_of
 from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.client import Record, arguments, on_io_thread
 from tenure.cluster.client.schedules import Control, Outcome, RunLog, at, control_key, log_key
+from tenure.cluster.client.steps import settled, without_loop
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import entropy
@@ -117,12 +119,13 @@ def leader_scheduled(
     return functools.partial(kind, elector, name, plan)
 
 
-class _ScheduleBase:
-    """The part that both kinds of schedules share. ``function`` is the decorated function itself."""
+class _ScheduleBase(ABC):
+    """The steps that both kinds of schedules share. ``function`` is the decorated function itself."""
 
     def __init__(self, elector: Any, name: str, plan: Plan, function: Callable[[datetime], Any]) -> None:
         self._elector = copy.copy(elector)
         self._elector.options = replace(elector.options, wait_time=0.0)
+        self._coordinator: Any = elector._aio if isinstance(elector, AsyncLeaderElector) else elector._coordinator
         self._name = name
         self._full_name: str = elector._full_name(name)
         self._key, self._control_key = log_key(self._full_name), control_key(self._full_name)
@@ -239,6 +242,72 @@ class _ScheduleBase:
     def _nap_s(self) -> float:
         return min(self._plan.left_ms(_now_ms()) / 1000, NAP_S)
 
+    @abstractmethod
+    async def _lead(self) -> RunResult[bool]:
+        """Run ``_tick`` under the schedule's name."""
+
+    @abstractmethod
+    async def _call(self, due: datetime) -> None:
+        """Call the function."""
+
+    async def _get(self, key: str, timeout: float | None = None) -> Record | None:
+        found: Record | None = await settled(self._coordinator.records.get(key, timeout=timeout))
+        return found
+
+    async def _put(self, log: RunLog, lease: context.AnyLease, over: Record | None, timeout: float | None = None) -> Record:
+        put, expected = self._coordinator.records.put, 0 if over is None else over.version
+        written: Record = await settled(put(self._key, log.encode(), lease=lease, expected_version=expected, timeout=timeout))
+        return written
+
+    async def _step(self) -> None:
+        """After a nap: run if a time is due, or else wake up if somebody asked for a run."""
+        if self._nap_s() > 0:
+            with contextlib.suppress(CoordinationError):
+                if self._requested(await self._get(self._key, ASIDE_S), await self._get(self._control_key, ASIDE_S)):
+                    self._plan.wake(_now_ms())
+            return
+        self._begun = False
+        try:
+            if self._due(await self._get(self._key), await self._get(self._control_key)) is None:
+                self._sleep()
+            else:
+                self._after(await self._lead())
+        except UsageError:
+            raise
+        except Exception as error:
+            # A ``node_id`` function may raise anything.
+            self._sleep(error)
+
+    async def _tick(self) -> bool:
+        lease = context.assert_leader(self._full_name)
+        record = await self._get(self._key)
+        due = self._due(record, await self._get(self._control_key), lease)
+        if due is None:
+            return False
+        log = self._begin(due, record, lease)
+        written = await self._put(log, lease, record)
+        if self._forbids(record, await self._get(self._control_key)):
+            await self._put(log.left_out(), lease, written)
+            self._writing.clear()
+            return False
+        # The reply may have come after the end of the lease. Then this time is run for under the next lease.
+        lease.check()
+        self._writing.clear()
+        self._begun = True
+        self._saw(due)
+        try:
+            await self._call(at(due).astimezone(self._plan.zone))
+        except Exception:
+            await self._end(log, "failed", lease, written)
+            raise
+        await self._end(log, "completed", lease, written)
+        return True
+
+    async def _end(self, log: RunLog, outcome: Outcome, lease: context.AnyLease, written: Record) -> None:
+        # For people only, so a failure changes nothing.
+        with contextlib.suppress(CoordinationError):
+            await self._put(log.end(_now_ms(), outcome), lease, written, ASIDE_S)
+
 
 class Schedule(_ScheduleBase):
     """A thread that runs a function at certain times, made by ``leader_scheduled``. Use it in a ``with``, or call ``start`` and
@@ -285,69 +354,25 @@ class Schedule(_ScheduleBase):
     def _run(self) -> None:
         try:
             while not self._closed.wait(self._nap_s()):
-                if self._nap_s() == 0:
-                    self._round()
-                else:
-                    self._look()
+                without_loop(self._step())
         except BaseException:
             # SystemExit, too: it would only end this thread.
             log.exception("schedule.ended name=%s", self._full_name)
 
-    def _look(self) -> None:
-        """Wake up if somebody asked for a run."""
-        get = self._elector._coordinator.records.get
-        with contextlib.suppress(CoordinationError):
-            if self._requested(get(self._key, timeout=ASIDE_S), get(self._control_key, timeout=ASIDE_S)):
-                self._plan.wake(_now_ms())
+    async def _lead(self) -> RunResult[bool]:
+        result: RunResult[bool] = self._elector.run_if_leader_result(self._name, lambda: without_loop(self._tick()))
+        return result
 
-    def _round(self) -> None:
-        records = self._elector._coordinator.records
-        self._begun = False
+    async def _call(self, due: datetime) -> None:
         try:
-            if self._due(records.get(self._key), records.get(self._control_key)) is None:
-                self._sleep()
-            else:
-                self._after(self._elector.run_if_leader_result(self._name, self._tick, records))
-        except UsageError:
-            raise
-        except Exception as error:
-            # A ``node_id`` function may raise anything.
-            self._sleep(error)
-
-    def _tick(self, records: Any) -> bool:
-        lease = context.assert_leader(self._full_name)
-        record: Record | None = records.get(self._key)
-        due = self._due(record, records.get(self._control_key), lease)
-        if due is None:
-            return False
-        log, expected = self._begin(due, record, lease), 0 if record is None else record.version
-        written = records.put(self._key, log.encode(), lease=lease, expected_version=expected)
-        if self._forbids(record, records.get(self._control_key)):
-            records.put(self._key, log.left_out().encode(), lease=lease, expected_version=written.version)
-            self._writing.clear()
-            return False
-        # The reply may have come after the end of the lease. Then this time is run for under the next lease.
-        lease.check()
-        self._writing.clear()
-        self._begun = True
-        self._saw(due)
-        outcome: Outcome = "failed"
-        try:
-            value = self.function(at(due).astimezone(self._plan.zone))
-            if (refused := check_returned(self.function, value)) is not None:
-                raise refused
-            outcome = "completed"
-            return True
+            value = self.function(due)
         except Exception:
             raise
         except BaseException as error:
             # SystemExit, too: it would end this thread, and with it all later runs.
             raise _failure(error) from error
-        finally:
-            # For people only, so a failure changes nothing.
-            with contextlib.suppress(CoordinationError):
-                ended = log.end(_now_ms(), outcome).encode()
-                records.put(self._key, ended, lease=lease, expected_version=written.version, timeout=ASIDE_S)
+        if (refused := check_returned(self.function, value)) is not None:
+            raise refused
 
 
 class AsyncSchedule(_ScheduleBase):
@@ -400,74 +425,23 @@ class AsyncSchedule(_ScheduleBase):
     async def _run(self, closed: asyncio.Event) -> None:
         try:
             while not await _set_within(closed, self._nap_s()):
-                if self._nap_s() == 0:
-                    await self._round()
-                else:
-                    await self._look()
+                await self._step()
         except Exception:
             log.exception("schedule.ended name=%s", self._full_name)
 
-    async def _look(self) -> None:
-        """Wake up if somebody asked for a run."""
-        get = self._elector._aio.records.get
-        with contextlib.suppress(CoordinationError):
-            if self._requested(await get(self._key, timeout=ASIDE_S), await get(self._control_key, timeout=ASIDE_S)):
-                self._plan.wake(_now_ms())
-
-    async def _round(self) -> None:
-        records = self._elector._aio.records
-        self._begun = False
-        try:
-            if self._due(await records.get(self._key), await records.get(self._control_key)) is None:
-                self._sleep()
-            else:
-                self._after(await self._lead(records))
-        except UsageError:
-            raise
-        except Exception as error:
-            # A ``node_id`` function may raise anything.
-            self._sleep(error)
-
-    async def _lead(self, records: Any) -> RunResult[bool]:
-        run: Run[bool] = await self._elector._run(self._name, self._tick, (records,), {})
+    async def _lead(self) -> RunResult[bool]:
+        run: Run[bool] = await self._elector._run(self._name, self._tick, (), {})
         if run.lease is None:
             await find_holder(run, self._elector._aio)
         if self._begun and run.given_up is None and not run.cancelled_on_loss and isinstance(run.error, asyncio.CancelledError):
             run.failed(_failure(run.error))
         return run.result()
 
-    async def _tick(self, records: Any) -> bool:
-        lease = context.assert_leader(self._full_name)
-        record: Record | None = await records.get(self._key)
-        due = self._due(record, await records.get(self._control_key), lease)
-        if due is None:
-            return False
-        log, expected = self._begin(due, record, lease), 0 if record is None else record.version
-        written = await records.put(self._key, log.encode(), lease=lease, expected_version=expected)
-        if self._forbids(record, await records.get(self._control_key)):
-            await records.put(self._key, log.left_out().encode(), lease=lease, expected_version=written.version)
-            self._writing.clear()
-            return False
-        # The reply may have come after the end of the lease. Then this time is run for under the next lease.
-        lease.check()
-        self._writing.clear()
-        self._begun = True
-        self._saw(due)
-        outcome: Outcome = "completed"
-        error: Exception | None = None
-        try:
-            work = self.function(at(due).astimezone(self._plan.zone))
-            if not inspect.isawaitable(work):
-                raise not_awaitable(self.function, work)
-            await work
-        except Exception as raised:
-            outcome, error = "failed", raised
-        with contextlib.suppress(CoordinationError):
-            ended = log.end(_now_ms(), outcome).encode()
-            await records.put(self._key, ended, lease=lease, expected_version=written.version, timeout=ASIDE_S)
-        if error is not None:
-            raise error
-        return True
+    async def _call(self, due: datetime) -> None:
+        work = self.function(due)
+        if not inspect.isawaitable(work):
+            raise not_awaitable(self.function, work)
+        await work
 
 
 async def _set_within(event: asyncio.Event, seconds: float) -> bool:
