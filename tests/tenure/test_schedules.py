@@ -95,7 +95,7 @@ def test_it_sleeps_until_the_next_time_and_runs_for_it(catch_up: Any) -> None:
         ({"every": 1, "catch_up": "some"}, "catch_up='some'"),
         ({"every": 1, "name": "a b"}, "name"),
         ({"every": 1, "name": "a" * 247}, "record"),
-        ({"every": 1, "elector": "group"}, "LeaderGroupElector"),
+        ({"every": 1, "elector": "group"}, "one leader at a time"),
     ],
 )
 @pytest.mark.shows("B6")
