@@ -1,4 +1,4 @@
-"""Queues to sinks, listeners and metrics, each with a thread of its own, so that none of them can hold up a run.
+"""Queues to sinks and listeners, each with a thread of its own, so that none of them can hold up a run.
 
 ``put`` never waits. A full queue drops new entries and counts them.
 """
@@ -119,16 +119,16 @@ def _serve(
     done.set()
 
 
-# One queue for each listener and each metrics object, whichever electors have it, so that it is never called twice at once.
-_shared: weakref.WeakValueDictionary[int, DeliveryQueue[Callable[[], object]]] = weakref.WeakValueDictionary()
+# One queue for each listener and each sink of a history, whichever electors have it, so that it is never called twice at once.
+_shared: weakref.WeakValueDictionary[int, DeliveryQueue[Any]] = weakref.WeakValueDictionary()
 _guards: Final = PerProcess(threading.Lock)
 
 
-def queue_of(taker: object, shown: str) -> DeliveryQueue[Callable[[], object]]:
-    """Return the queue of calls to ``taker``. Queued calls must not raise, and must refer to ``taker`` to keep it alive."""
+def queue_of(taker: object, made: DeliveryQueue[Any] | None = None) -> DeliveryQueue[Any]:
+    """Return the queue of ``taker``, which ``flush_all`` waits for: ``made``, or else a queue of calls. These must not raise."""
     with _guards.get():
         # The queue refers to ``taker``, so no other object gets its ``id``.
-        return _shared.setdefault(id(taker), DeliveryQueue(shown, functools.partial(_call_all, taker)))
+        return _shared.setdefault(id(taker), made or DeliveryQueue("listener", functools.partial(_call_all, taker)))
 
 
 def _call_all(taker: object, calls: list[Callable[[], object]]) -> None:
@@ -137,8 +137,8 @@ def _call_all(taker: object, calls: list[Callable[[], object]]) -> None:
 
 
 def flush_all(limit_s: float) -> bool:
-    """Wait until all listeners and metrics of this process have heard everything so far. Returns whether they have, in time."""
-    marks = [feed.mark() for feed in list(_shared.values())]
+    """Wait until all listeners and sinks of this process have heard everything so far. Returns whether they have, in time."""
+    marks = [feed.mark() for ref in _shared.valuerefs() if (feed := ref()) is not None]
     until = boot_clock() + limit_s
     return all(mark.wait(max(0.0, until - boot_clock())) for mark in marks)
 

@@ -8,14 +8,21 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, ClassVar, TypeVar
 
-from tenure._history import History
-from tenure._observers import run_observers
+from tenure._observers import Listeners
 from tenure._run import Run
-from tenure.cluster.client import AsyncCoordinator, Coordinator, LeaderGroupState, LeaderState, Lease, arguments
+from tenure.cluster.client import (
+    AsyncCoordinator,
+    Coordinator,
+    LeaderGroupState,
+    LeaderState,
+    Lease,
+    arguments,
+    clock_of,
+)
 from tenure.cluster.client.values import WORKER_VERSION
 from tenure.cluster.errors import UsageError
-from tenure.listeners import ElectionListener
-from tenure.metrics import Metrics
+from tenure.cluster.platform.env import boot_clock
+from tenure.listeners import ElectionListener, checked
 from tenure.options import ElectionOptions
 
 AnyCoordinator = Coordinator | AsyncCoordinator
@@ -40,8 +47,8 @@ class ElectorBase:
         options: ElectionOptions | None = None,
         *,
         listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
+        history: ElectionListener | None = None,
+        metrics: ElectionListener | None = None,
     ) -> None:
         options = self._default_options if options is None else options
         if not isinstance(options, ElectionOptions):
@@ -59,7 +66,9 @@ class ElectorBase:
         self.options = options
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
-        self._observers = run_observers(self._coordinator, listeners, history, metrics)
+        # A test's own coordinator may have no clock.
+        clock = clock_of(self._coordinator) if isinstance(self._coordinator, Coordinator) else boot_clock
+        self._listeners = Listeners(checked(listeners, history, metrics), clock)
 
     @property
     def options(self) -> ElectionOptions:
@@ -116,7 +125,7 @@ class ElectorBase:
 
     def _new_run(self, name: str) -> Run[Any]:
         """Begin the record of a run. Raises UsageError for a bad name."""
-        return Run(self._full_name(name), self._observers)
+        return Run(self._full_name(name), self._listeners)
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
         """Return what acquires the name for blocking code: a ``partial``, which is no Python frame. See ``elector._run``."""

@@ -5,20 +5,15 @@ If a sink raises, its records are lost. If it hangs, its queue fills up. Both ar
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timezone
-from typing import Any, Final, Literal, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Literal, Protocol, TypeVar, cast, runtime_checkable
 
-from tenure._delivery_queue import DeliveryQueue
-from tenure._run import Run, RunObserver
+from tenure._delivery_queue import DeliveryQueue, queue_of
 from tenure.cluster.client import arguments
-from tenure.cluster.errors import LeaseLostError, UsageError
-from tenure.cluster.platform.env import entropy
-from tenure.cluster.protocol.codes import Outcome
-from tenure.context import AnyLease
+from tenure.cluster.errors import UsageError
+from tenure.listeners import ElectionEvent, ElectionListener
 
 log = logging.getLogger(__name__)
 
@@ -27,13 +22,6 @@ Status = Literal["acquired", "completed", "failed", "lost", "cancelled", "skippe
 
 MESSAGE_MAX: Final = 500
 CLOSE_LIMIT_S: Final = 5.0
-_RUN_ID_BYTES: Final = 16
-_STATUS: Final[dict[Outcome, Status]] = {
-    Outcome.COMPLETED: "completed",
-    Outcome.FAILED: "failed",
-    Outcome.LOST: "lost",
-    Outcome.CANCELLED: "cancelled",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,58 +69,8 @@ class HistorySink(Protocol):
         """Close the sink. No records follow."""
 
 
-class HistoryObserver(RunObserver):
-    """Records one run. It neither raises nor waits."""
-
-    def __init__(self, history: History) -> None:
-        self._history = history
-        self._record: RunRecord | None = None
-
-    def acquired(self, run: Run[Any], lease: AnyLease) -> None:
-        self._record = RunRecord(
-            _run_id(), run.name, "acquired", _now(), node_id=lease.node_id, slot=lease.slot, token=lease.token
-        )
-        self._history._put(self._record)
-
-    def ended(self, run: Run[Any], outcome: Outcome) -> None:
-        if self._record is not None:
-            # A run that never began was lost before, or cancelled.
-            status = _STATUS.get(outcome, "lost" if run.lost else "cancelled")
-            cause = run.refused or run.error
-            if status == "lost" and isinstance(cause, (LeaseLostError, asyncio.CancelledError)):
-                # This is how the action learned of the loss. It is no error of the action.
-                cause = None
-            record = self._record
-            if status == "lost" and run.lease is not None:
-                lost = run.lease.lost
-                record = replace(record, reason=str(lost.reason), message=lost.detail)
-            self._end(record, status, cause)
-
-    def skipped(self, run: Run[Any]) -> None:
-        self.left_out(run.name, None)
-
-    def left_out(self, name: str, outage: BaseException | None) -> None:
-        """Record a run that did not happen: others hold the name, or nobody answered."""
-        if self._history.records_skipped:
-            self._end(RunRecord(_run_id(), name, "skipped", _now()), "skipped", outage)
-
-    def unled(self, name: str) -> None:
-        """Record the begin of a run without a lease."""
-        self._record = RunRecord(_run_id(), name, "unled", _now())
-        self._history._put(self._record)
-
-    def unled_ended(self, error: BaseException | None) -> None:
-        if self._record is not None:
-            self._end(self._record, "unled", error)
-
-    def _end(self, record: RunRecord, status: Status, error: BaseException | None) -> None:
-        if error is not None:
-            record = replace(record, error_type=type(error).__qualname__, message=_said(error))
-        self._history._put(replace(record, status=status, ended_at=_now()))
-
-
-class History:
-    """Keeps a record of every run of the electors that you give it to, as ``history=…``. Close it, or use it in a ``with``.
+class History(ElectionListener):
+    """A listener that keeps a record of every run. Close it, or use it in a ``with``.
 
     In each process, each sink has a daemon thread and a queue of 10,000 records.
 
@@ -151,7 +89,7 @@ class History:
     >>> from tenure.history import History, MemorySink
     >>> memory = MemorySink()
     >>> with tenure.local() as coordinator, History(memory) as history:
-    ...     tenure.LeaderElector(coordinator, history=history).run_if_leader("report", lambda: "done")
+    ...     tenure.LeaderElector(coordinator, listeners=[history]).run_if_leader("report", lambda: "done")
     'done'
     >>> [(run.name, run.status) for run in memory.runs()]
     [('report', 'completed')]
@@ -163,11 +101,11 @@ class History:
                 "a history needs sinks, which have write and close", "give MemorySink(), SQLiteSink(path), …"
             )
         arguments.flag(skipped, "skipped")
-        self.records_skipped = skipped
+        self._records_skipped = skipped
         self._dropped = 0
         self._closed = False
         self._sinks = [_Sink(sink) for sink in sinks]
-        self._queues: list[DeliveryQueue[RunRecord]] = [DeliveryQueue("history", sink.take, sink.end) for sink in self._sinks]
+        self._queues = [queue_of(sink, DeliveryQueue("history", sink.take, sink.end)) for sink in self._sinks]
 
     @property
     def dropped(self) -> int:
@@ -176,6 +114,21 @@ class History:
     @property
     def failed(self) -> int:
         return sum(sink.failed for sink in self._sinks)
+
+    def on_elected(self, event: ElectionEvent) -> None:
+        self._put(_record(event, "acquired"))
+
+    def on_unled(self, event: ElectionEvent) -> None:
+        self._put(_record(event, "unled"))
+
+    def on_skipped(self, event: ElectionEvent) -> None:
+        if self._records_skipped:
+            self._put(replace(_record(event, "skipped"), ended_at=event.at))
+
+    def on_ended(self, event: ElectionEvent) -> None:
+        # A run that never began was lost before, or cancelled.
+        status = "lost" if event.reason else "cancelled" if event.outcome == "not_started" else cast(Status, event.outcome)
+        self._put(replace(_record(event, status), ended_at=event.at, reason=str(event.reason) or None))
 
     def _put(self, record: RunRecord) -> None:
         if self._closed:
@@ -240,12 +193,11 @@ class _Sink:
             log.exception("history.failed sink=%s records=%d", type(self._sink).__name__, count)
 
 
-def _run_id() -> str:
-    return entropy(_RUN_ID_BYTES).hex()
-
-
-def _now() -> float:
-    return datetime.now(timezone.utc).timestamp()
+def _record(event: ElectionEvent, status: Status) -> RunRecord:
+    record = RunRecord(event.run_id, event.name, status, event.began_at, None, event.node_id, event.slot, event.token)
+    if event.error is None:
+        return replace(record, message=event.detail or None)
+    return replace(record, error_type=type(event.error).__qualname__, message=_said(event.error))
 
 
 def _said(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""What listeners and metrics hear of a run, and when.
+"""What listeners hear of a run, and when.
 
 A run only puts calls into queues (``_delivery_queue``), on its own thread or, after a loss, on the client's I/O thread. The calls
 themselves happen on other threads.
@@ -6,185 +6,112 @@ themselves happen on other threads.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from datetime import datetime, timezone
+from typing import Any, Final
 
-from tenure._delivery_queue import DeliveryQueue, queue_of
-from tenure._history import History, HistoryObserver
-from tenure._run import ObserverFactory, Run, RunObserver
-from tenure.cluster.client import Coordinator, clock_of
-from tenure.cluster.errors import LeaseLostError, UsageError
-from tenure.cluster.platform.env import boot_clock
-from tenure.cluster.protocol.codes import Outcome
+from tenure._delivery_queue import queue_of
+from tenure._history import History
+from tenure.cluster.errors import LossReason
+from tenure.cluster.platform.env import entropy
 from tenure.context import AnyLease
-from tenure.listeners import ElectionEvent, ElectionListener, checked
-from tenure.metrics import Metrics
+from tenure.listeners import ElectionEvent, ElectionListener
 
 log = logging.getLogger(__name__)
 
-Calls = DeliveryQueue[Callable[[], object]]
+_RUN_ID_BYTES: Final = 16
 
 
-def run_observers(
-    coordinator: Coordinator, listeners: Iterable[ElectionListener], history: History | None, metrics: Metrics | None
-) -> tuple[ObserverFactory, ...]:
-    """Return what makes the observers of each run. Raises UsageError for a bad argument."""
-    if history is not None and not isinstance(history, History):
-        raise UsageError(f"history is {type(history).__name__}", "give a tenure.history.History of sinks")
-    if metrics is not None and (isinstance(metrics, type) or not isinstance(metrics, Metrics)):
-        raise UsageError(f"metrics is {type(metrics).__name__}", "give MemoryMetrics(), PrometheusMetrics(), …")
-    found: list[ObserverFactory] = []
-    if history is not None:
-        found.append(functools.partial(HistoryObserver, history))
-    metrics_calls = None
-    if metrics is not None:
-        # A test's own coordinator may have no clock.
-        clock = clock_of(coordinator) if isinstance(coordinator, Coordinator) else boot_clock
-        metrics_calls = MetricsCalls(metrics, clock)
-        found.append(functools.partial(MetricsObserver, metrics_calls))
-    queues = [(listener, queue_of(listener, "listener")) for listener in checked(listeners)]
-    if queues:
-        found.append(functools.partial(ListenerObserver, ListenerCalls(queues, metrics_calls)))
-    return tuple(found)
+class Listeners:
+    """The listeners of one elector. ``clock`` measures the durations in their events."""
 
+    def __init__(self, listeners: tuple[ElectionListener, ...], clock: Callable[[], float]) -> None:
+        self.clock = clock
+        # A history has a queue for each sink, and needs no other in front of them.
+        self._queues = [(each, None if isinstance(each, History) else queue_of(each)) for each in listeners]
 
-class ListenerCalls:
-    """Queues calls of one elector's listeners, and counts those that raise."""
-
-    def __init__(self, queues: list[tuple[ElectionListener, Calls]], metrics: MetricsCalls | None) -> None:
-        self._queues = queues
-        self._metrics = metrics
+    def __len__(self) -> int:
+        return len(self._queues)
 
     def notify(self, method: str, event: ElectionEvent) -> None:
+        """Queue a call of each listener. This neither raises nor waits."""
         for listener, queue in self._queues:
-            queue.put(functools.partial(self._call, listener, method, event))
+            if queue is None:
+                getattr(listener, method)(event)
+            else:
+                queue.put(functools.partial(self._call, listener, method, event))
 
     def _call(self, listener: ElectionListener, method: str, event: ElectionEvent) -> None:
         try:
             getattr(listener, method)(event)
-        except BaseException:
+        except BaseException as error:
             # SystemExit, too: it would only end the queue's thread.
             log.exception(
                 "listener.failed listener=%s call=%s name=%s token=%s",
                 type(listener).__name__, method, event.name, event.token,
             )  # fmt: skip
-            if self._metrics is not None:
-                self._metrics.count("listener_errors", name=event.name)
+            if method != "on_listener_failed":
+                self.notify("on_listener_failed", replace(event, reason=method, error=error))
 
 
-class ListenerObserver(RunObserver):
-    """Notifies the listeners of one run."""
+class RunReport:
+    """Turns the steps of one run, which begins now, into events."""
 
-    def __init__(self, calls: ListenerCalls) -> None:
-        self._calls = calls
-        self._event: ElectionEvent | None = None
+    def __init__(self, listeners: Listeners, name: str) -> None:
+        self._listeners = listeners
+        self._since = listeners.clock()
+        self._event = ElectionEvent(name, run_id=entropy(_RUN_ID_BYTES).hex())
         # One entry while the end is unreported. The I/O thread and the run's own may report it: the one that pops the entry does.
         self._unreported: deque[None] = deque()
         self._disarm: Callable[[], None] | None = None
 
-    def acquired(self, run: Run[Any], lease: AnyLease) -> None:
-        event = self._event = ElectionEvent(run.name, "", lease.node_id, lease.slot, lease.token)
-        self._unreported.append(None)
-        self._calls.notify("on_elected", event)
-        self._disarm = lease.lost.on_set(lambda: self._lost(event, lease))
+    def settled(self, method: str, **fields: Any) -> None:
+        """The wait for the name is over. Call ``method`` with these fields of the event, which later events keep."""
+        now, at = self._listeners.clock(), _wall_time()
+        self._event = replace(self._event, began_at=at, at=at, waited=now - self._since, **fields)
+        self._since = now
+        self._listeners.notify(method, self._event)
 
-    def _lost(self, event: ElectionEvent, lease: AnyLease) -> None:
-        self._end("on_lost", replace(event, reason=lease.lost.reason or "", detail=lease.lost.detail))
+    def elected(self, lease: AnyLease) -> None:
+        self.settled("on_elected", node_id=lease.node_id, slot=lease.slot, token=lease.token)
+        self._unreported.append(None)
+        self._disarm = lease.lost.on_set(lambda: self._end("on_lost", self._now(**_loss(lease))))
+
+    def ended(self, lease: AnyLease, outcome: str, error: BaseException | None, *, lost: bool) -> None:
+        """The work under ``lease`` has ended, or never began. The release follows."""
+        if self._disarm is not None:
+            self._disarm()
+        event = self._now(outcome=outcome, warnings=lease.warnings)
+        if isinstance(error, Exception):
+            self._listeners.notify("on_action_failed", replace(event, reason=type(error).__qualname__, error=error))
+        if lost:
+            event = replace(event, **_loss(lease))
+            self._end("on_lost", event)
+        else:
+            self._end("on_released", replace(event, reason=outcome))
+        self._listeners.notify("on_ended", replace(event, error=error))
+
+    def unled_ended(self, error: BaseException | None) -> None:
+        self._listeners.notify("on_ended", self._now(outcome="unled", error=error))
+
+    def _now(self, **fields: Any) -> ElectionEvent:
+        return replace(self._event, at=_wall_time(), held=self._listeners.clock() - self._since, **fields)
 
     def _end(self, method: str, event: ElectionEvent) -> None:
         try:
             self._unreported.pop()
         except IndexError:
             return
-        self._calls.notify(method, event)
-
-    def ended(self, run: Run[Any], outcome: Outcome) -> None:
-        if self._event is None or run.lease is None:
-            return
-        if self._disarm is not None:
-            self._disarm()
-        error = run.refused or run.error
-        if run.lost and isinstance(error, (LeaseLostError, asyncio.CancelledError)):
-            # This is how the action learned of the loss. It is no error of the action.
-            error = None
-        if isinstance(error, Exception):
-            self._calls.notify("on_action_failed", replace(self._event, reason=type(error).__qualname__, error=error))
-        if run.lost:
-            self._lost(self._event, run.lease)
-        else:
-            self._end("on_released", replace(self._event, reason=outcome.name.lower()))
-
-    def skipped(self, run: Run[Any]) -> None:
-        self._calls.notify("on_skipped", ElectionEvent(run.name, "not_elected" if run.elective else "held"))
-
-    def left_out(self, name: str, outage: BaseException) -> None:
-        self._calls.notify("on_skipped", ElectionEvent(name, "unavailable", error=outage))
+        self._listeners.notify(method, event)
 
 
-class MetricsCalls:
-    """Queues calls of one elector's metrics. ``clock`` measures what they report."""
-
-    def __init__(self, metrics: Metrics, clock: Callable[[], float]) -> None:
-        self.clock = clock
-        self._metrics = metrics
-        self._queue = queue_of(metrics, "metrics")
-
-    def count(self, metric: str, amount: int = 1, **labels: str) -> None:
-        self._queue.put(functools.partial(self._call, self._metrics.count, metric, labels, amount))
-
-    def observe(self, metric: str, seconds: float, **labels: str) -> None:
-        self._queue.put(functools.partial(self._call, self._metrics.observe, metric, labels, seconds))
-
-    def _call(self, call: Callable[..., object], *args: object) -> None:
-        try:
-            call(*args)
-        except BaseException:
-            # SystemExit, too, as for listeners.
-            log.exception("metrics.failed metrics=%s", type(self._metrics).__name__)
+def _loss(lease: AnyLease) -> dict[str, Any]:
+    return {"reason": lease.lost.reason or LossReason.EXPIRED, "detail": lease.lost.detail}
 
 
-class MetricsObserver(RunObserver):
-    """Counts and measures one run, which begins now."""
-
-    def __init__(self, calls: MetricsCalls) -> None:
-        self._calls = calls
-        self._since = calls.clock()
-        self._held = False
-
-    def _settled(self, name: str, result: str) -> None:
-        now = self._calls.clock()
-        self._calls.count("elections", name=name, result=result)
-        self._calls.observe("wait_seconds", now - self._since, name=name, result=result)
-        self._since = now
-
-    def acquired(self, run: Run[Any], lease: AnyLease) -> None:
-        self._held = True
-        self._settled(run.name, "elected")
-
-    def skipped(self, run: Run[Any]) -> None:
-        self._settled(run.name, "skipped")
-
-    def unanswered(self, run: Run[Any]) -> None:
-        self._settled(run.name, "unavailable")
-
-    def given_up(self, run: Run[Any]) -> None:
-        self._settled(run.name, "given_up")
-
-    def ended(self, run: Run[Any], outcome: Outcome) -> None:
-        lease = run.lease
-        if not self._held or lease is None:
-            return
-        self._calls.count("runs", name=run.name, result=outcome.name.lower())
-        self._calls.observe("held_seconds", self._calls.clock() - self._since, name=run.name)
-        if run.lost:
-            self._calls.count("lost", name=run.name, reason=str(lease.lost.reason))
-        if lease.warnings:
-            self._calls.count("nearly_over", lease.warnings, name=run.name)
-
-    def unled(self, name: str) -> None:
-        self._calls.count("unled", name=name)
+def _wall_time() -> float:
+    return datetime.now(timezone.utc).timestamp()

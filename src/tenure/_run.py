@@ -14,9 +14,9 @@ numbers of the contract of ``run_if_leader``:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
+from tenure._observers import Listeners, RunReport
 from tenure.cluster.errors import Indeterminate, LeaseLostError, LossReason, NotLeaderError, Unavailable, UsageError
 from tenure.cluster.protocol.codes import Outcome
 from tenure.context import AnyLease
@@ -30,43 +30,12 @@ OUTAGE: Final = (Unavailable, Indeterminate)
 HOLDER_TIMEOUT_S: Final = 1.0
 
 
-class RunObserver:
-    """Follows one run: history, listeners and metrics each have one. Its methods neither raise nor wait."""
-
-    def acquired(self, run: Run[Any], lease: AnyLease) -> None:
-        """The name was granted."""
-
-    def ended(self, run: Run[Any], outcome: Outcome) -> None:
-        """The work has ended, or never began. The release follows."""
-
-    def skipped(self, run: Run[Any]) -> None:
-        """The name was not granted."""
-
-    def unanswered(self, run: Run[Any]) -> None:
-        """The acquisition failed in an outage, and the caller gets the error."""
-
-    def given_up(self, run: Run[Any]) -> None:
-        """The caller was cancelled or interrupted while it waited for the name."""
-
-    def left_out(self, name: str, outage: BaseException) -> None:
-        """After ``unanswered``: ``failure_mode`` skips the run."""
-
-    def unled(self, name: str) -> None:
-        """After ``unanswered``: ``failure_mode`` runs the action without a lease."""
-
-    def unled_ended(self, error: BaseException | None) -> None:
-        """The run without a lease has ended."""
-
-
-ObserverFactory = Callable[[], RunObserver]
-
-
 class Run(Generic[T]):
     """The record of one run, from before its grant to after its release. One form writes it, on one thread.
 
     Args:
         name: the stored name.
-        observers: make the observers of this run.
+        listeners: they hear of each step.
 
     Attributes:
         elective: a strategy may have passed over a name that nobody holds.
@@ -87,29 +56,27 @@ class Run(Generic[T]):
     error: BaseException | None = None
     _lost: bool | None = None
 
-    def __init__(self, name: str, observers: Sequence[ObserverFactory] = ()) -> None:
+    def __init__(self, name: str, listeners: Listeners | None = None) -> None:
         self.name = name
-        self._observers = [make() for make in observers] if observers else []
+        self._report = RunReport(listeners, name) if listeners else None
         self._values: list[T] = []
 
     def granted(self, lease: AnyLease) -> None:
         if self.lease is None:
             self.lease = lease
-            for observer in self._observers:
-                observer.acquired(self, lease)
+            if self._report is not None:
+                self._report.elected(lease)
 
     def skipped(self) -> None:
         """The name was not granted."""
-        for observer in self._observers:
-            observer.skipped(self)
+        if self._report is not None:
+            self._report.settled("on_skipped", reason="not_elected" if self.elective else "held")
 
     def unanswered(self, error: BaseException) -> None:
         """The acquisition ended in ``error``."""
-        for observer in self._observers:
-            if isinstance(error, OUTAGE):
-                observer.unanswered(self)
-            elif not isinstance(error, Exception):
-                observer.given_up(self)
+        outage = isinstance(error, OUTAGE)
+        if self._report is not None and (outage or not isinstance(error, Exception)):
+            self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
 
     def may_begin(self) -> bool:
         """Return True once, if the lease is granted and not lost yet: start the action then."""
@@ -139,9 +106,13 @@ class Run(Generic[T]):
     def outcome(self) -> Outcome:
         """Return the outcome for the release. Ask after the work has ended and before the release, since this settles ``lost``."""
         outcome = self._outcome()
-        observers, self._observers = self._observers, []
-        for observer in observers:
-            observer.ended(self, outcome)
+        report, self._report = self._report, None
+        if report is not None and self.lease is not None:
+            error = self.refused or self.error
+            if self.lost and isinstance(error, (LeaseLostError, asyncio.CancelledError)):
+                # This is how the action learned of the loss. It is no error of the action.
+                error = None
+            report.ended(self.lease, outcome.name.lower(), error, lost=self.lost)
         return outcome
 
     def _outcome(self) -> Outcome:

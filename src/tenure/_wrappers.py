@@ -12,7 +12,8 @@ from typing import Any, Literal, get_args
 from tenure import context
 from tenure._call_names import CallName, NameSource
 from tenure._callables import check_async, check_returned, check_sync, not_awaitable
-from tenure._run import OUTAGE, RunObserver
+from tenure._observers import RunReport
+from tenure._run import OUTAGE
 from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.client import arguments
 from tenure.cluster.errors import CoordinationError, UsageError
@@ -54,8 +55,7 @@ class _DecoratedFunction:
         """Handle an outage. Returns what takes the place of the lease, or None to skip the run."""
         stored = self.elector._full_name(name)
         if self._mode == "skip":
-            for make in self.elector._observers:
-                make().left_out(stored, outage)
+            RunReport(self.elector._listeners, stored).settled("on_skipped", reason="unavailable", error=outage)
             log.warning("run.skipped name=%s: the cluster is unavailable, and failure_mode is skip: %s", stored, outage)
             return None
         log.warning(
@@ -67,10 +67,9 @@ class _DecoratedFunction:
 
     @contextlib.contextmanager
     def unled(self, mark: NoLease) -> Iterator[None]:
-        """Report a run without a lease to history and metrics."""
-        observers: list[RunObserver] = [make() for make in self.elector._observers]
-        for each in observers:
-            each.unled(mark.name)
+        """Report a run without a lease to the listeners."""
+        report = RunReport(self.elector._listeners, mark.name)
+        report.settled("on_unled")
         error: BaseException | None = None
         try:
             yield
@@ -78,8 +77,7 @@ class _DecoratedFunction:
             error = caught
             raise
         finally:
-            for each in observers:
-                each.unled_ended(error)
+            report.unled_ended(error)
 
     def skipped(self) -> Any:
         return Skipped("unavailable") if self.result else None

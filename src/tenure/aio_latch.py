@@ -16,14 +16,12 @@ from tenure import context
 from tenure._callables import check_async
 from tenure._cancellation import LossFuture, give_back, keep_private, until_done
 from tenure._elector_base import AnyCoordinator
-from tenure._history import History
 from tenure._run import Run
 from tenure.aio_elector import AsyncState
 from tenure.cluster.client import AsyncLease, arguments
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codes import Outcome
 from tenure.listeners import ElectionListener
-from tenure.metrics import Metrics
 from tenure.options import ElectionOptions
 
 log = logging.getLogger(__name__)
@@ -62,8 +60,8 @@ class AsyncLeaderLatch(AsyncState):
         on_elected: AsyncCallback | None = None,
         on_lost: AsyncCallback | None = None,
         listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
+        history: ElectionListener | None = None,
+        metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = checked_callback(on_elected, "on_elected")
@@ -241,7 +239,7 @@ class AsyncLeaderLatch(AsyncState):
         pause_s = PAUSE_S
         try:
             while not self._closing:
-                run: Run[None] = Run(stored, self._observers)
+                run: Run[None] = Run(stored, self._listeners)
                 try:
                     lease = await self._granted(stored, closed)
                 except UsageError as error:

@@ -58,9 +58,8 @@ class LeaderElector(LeadingMixin):
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
         options: see ``ElectionOptions``. ``on_lost="cancel"`` is refused, since nobody can cancel a running function.
-        listeners: see ``ElectionListener``.
-        history: see ``tenure.history.History``.
-        metrics: see ``tenure.metrics``.
+        listeners: they follow each run: your own ``ElectionListener``, a ``tenure.history.History``, or one of ``tenure.metrics``.
+        history, metrics: one more listener each.
 
     Raises:
         UsageError: a bad argument.

@@ -14,14 +14,12 @@ from tenure import context
 from tenure._background import background
 from tenure._callables import check_sync
 from tenure._elector_base import AnyCoordinator, BlockingState
-from tenure._history import History
 from tenure._thread_pool import run_in_pool
 from tenure.aio_latch import AsyncCallback, AsyncLeaderLatch, checked_callback, options_of_latch, refuse_started
 from tenure.cluster.client import AsyncLease, Lease, arguments, on_io_thread
 from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.forks import this_process
 from tenure.listeners import ElectionListener
-from tenure.metrics import Metrics
 from tenure.options import ElectionOptions
 
 log = logging.getLogger(__name__)
@@ -73,8 +71,8 @@ class LeaderLatch(BlockingState):
         on_elected: Callback | None = None,
         on_lost: Callback | None = None,
         listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
+        history: ElectionListener | None = None,
+        metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = _checked(on_elected, "on_elected")
@@ -108,7 +106,7 @@ class LeaderLatch(BlockingState):
             on_lost=lambda lease: self._call(self._on_lost, lease),
         )
         # They were checked when this latch was made.
-        inner._observers = self._observers
+        inner._listeners = self._listeners
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
         home = background()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from tenure._delivery_queue import flush_all
@@ -20,12 +20,19 @@ FLUSH_LIMIT_S: Final = 5.0
 class ElectionEvent:
     """What happened to one run.
 
+    Events compare equal by the fields from ``name`` to ``detail``.
+
     Attributes:
         name: the stored name.
         reason: see the methods of ``ElectionListener``; empty for ``on_elected``.
-        detail: for ``on_lost``: what was known then, such as the last renewal and the state of the connection.
         node_id, slot, token: of the lease; None without one.
-        error: the exception of the action, or the outage that led to a skip.
+        error: the exception of the action, or of the attempt to get the name.
+        detail: after a loss: what was known then, such as the last renewal and the state of the connection.
+        run_id: 32 hexadecimal digits, the same in all events of a run.
+        outcome: see ``on_ended``; empty until the work has ended.
+        began_at, at: when the wait for the name ended, and when this event happened. Seconds since 1970, by the wall clock.
+        waited, held: the seconds from the call to the end of that wait, and from then to this event.
+        warnings: how often the lease was reported as nearly over; 0 until the work has ended.
     """
 
     name: str
@@ -35,6 +42,13 @@ class ElectionEvent:
     token: int | None = None
     error: BaseException | None = None
     detail: str = ""
+    run_id: str = field(default="", compare=False)
+    outcome: str = field(default="", compare=False)
+    began_at: float = field(default=0.0, compare=False)
+    at: float = field(default=0.0, compare=False)
+    waited: float = field(default=0.0, compare=False)
+    held: float = field(default=0.0, compare=False)
+    warnings: int = field(default=0, compare=False)
 
 
 class ElectionListener:
@@ -65,18 +79,35 @@ class ElectionListener:
     def on_action_failed(self, event: ElectionEvent) -> None:
         """The action raised ``error``. ``reason`` is the type of the exception. ``on_released`` or ``on_lost`` is called, too."""
 
+    def on_ended(self, event: ElectionEvent) -> None:
+        """The work has ended. This is the last event after ``on_elected`` or ``on_unled``, also if the lease was lost long before.
 
-METHODS: Final = ("on_elected", "on_lost", "on_released", "on_skipped", "on_action_failed")
+        ``outcome``: ``"completed"``, ``"failed"``, ``"cancelled"``, ``"lost"``, ``"not_started"`` or ``"unled"``. ``reason`` is a
+        ``LossReason`` if the lease was lost, and otherwise empty.
+        """
+
+    def on_unanswered(self, event: ElectionEvent) -> None:
+        """The wait for the name ended in ``error``. ``reason``: ``"unavailable"`` in an outage; ``"given_up"`` if the caller was
+        cancelled or interrupted."""
+
+    def on_unled(self, event: ElectionEvent) -> None:
+        """After ``on_unanswered``, a decorator with ``failure_mode="run_anyway"`` starts the action without a lease."""
+
+    def on_listener_failed(self, event: ElectionEvent) -> None:
+        """A listener of the same elector raised ``error``. ``reason`` is the name of its method."""
 
 
-def checked(listeners: Iterable[ElectionListener]) -> tuple[ElectionListener, ...]:
-    """Return the listeners. Raises UsageError for anything else."""
+METHODS: Final = tuple(name for name in vars(ElectionListener) if name.startswith("on_"))
+
+
+def checked(listeners: Iterable[ElectionListener], *more: ElectionListener | None) -> tuple[ElectionListener, ...]:
+    """Return the listeners, and those of ``more`` that are given. Raises UsageError for anything else."""
     if isinstance(listeners, ElectionListener) or not isinstance(listeners, Iterable):
         raise UsageError(f"listeners is {type(listeners).__name__}", "give a list of ElectionListener objects")
-    found = tuple(listeners)
+    found = (*listeners, *(each for each in more if each is not None))
     for each in found:
         if not isinstance(each, ElectionListener):
-            raise UsageError(f"a listener is {type(each).__name__}", "derive its class from tenure.ElectionListener")
+            raise UsageError(f"a listener is {type(each).__name__}", "give a History, a metrics object, or your own ElectionListener")
         for method in METHODS:
             if not callable(getattr(each, method)):
                 raise UsageError(f"{type(each).__name__}.{method} is not a method", "leave it out if you do not need it")
@@ -89,7 +120,7 @@ def checked(listeners: Iterable[ElectionListener]) -> tuple[ElectionListener, ..
 
 
 def flush(limit: arguments.Seconds = FLUSH_LIMIT_S) -> bool:
-    """Wait until the listeners and metrics of this process have heard everything so far.
+    """Wait until the listeners of this process have heard everything so far.
 
     Args:
         limit: seconds, 0 to 1 day.

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final, Literal, Protocol, get_args, runtime_checkable
+from typing import Any, Final, Literal, get_args
 
 from tenure._extras import extra
 from tenure.cluster.errors import UsageError
+from tenure.listeners import ElectionEvent, ElectionListener
 
 __all__ = ["COUNTERS", "HISTOGRAMS", "MemoryMetrics", "Metrics", "Observed", "PrometheusMetrics"]
 
@@ -37,15 +39,47 @@ HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 BUCKETS: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 3600.0, 21600.0, 86400.0)
 
 
-@runtime_checkable
-class Metrics(Protocol):
-    """Where metrics go. Called on a thread of its own, soon after the event. Its exceptions are logged."""
+class Metrics(ElectionListener, ABC):
+    """A listener that counts and measures runs. To send the numbers elsewhere, derive a class with ``count`` and ``observe``."""
 
+    @abstractmethod
     def count(self, metric: str, labels: Mapping[str, str], amount: int) -> None:
         """Add ``amount`` to one of ``COUNTERS``."""
 
+    @abstractmethod
     def observe(self, metric: str, labels: Mapping[str, str], seconds: float) -> None:
         """Add a value to one of ``HISTOGRAMS``."""
+
+    def on_elected(self, event: ElectionEvent) -> None:
+        self._election(event, "elected")
+
+    def on_skipped(self, event: ElectionEvent) -> None:
+        # ``on_unanswered`` has counted an outage already.
+        if event.reason != "unavailable":
+            self._election(event, "skipped")
+
+    def on_unanswered(self, event: ElectionEvent) -> None:
+        self._election(event, event.reason)
+
+    def on_unled(self, event: ElectionEvent) -> None:
+        self.count("unled", {"name": event.name}, 1)
+
+    def on_ended(self, event: ElectionEvent) -> None:
+        if event.outcome == "unled":
+            return
+        self.count("runs", {"name": event.name, "result": event.outcome}, 1)
+        self.observe("held_seconds", {"name": event.name}, event.held)
+        if event.reason:
+            self.count("lost", {"name": event.name, "reason": str(event.reason)}, 1)
+        if event.warnings:
+            self.count("nearly_over", {"name": event.name}, event.warnings)
+
+    def on_listener_failed(self, event: ElectionEvent) -> None:
+        self.count("listener_errors", {"name": event.name}, 1)
+
+    def _election(self, event: ElectionEvent, result: str) -> None:
+        self.count("elections", {"name": event.name, "result": result}, 1)
+        self.observe("wait_seconds", {"name": event.name, "result": result}, event.waited)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +91,7 @@ class Observed:
     largest: float
 
 
-class MemoryMetrics:
+class MemoryMetrics(Metrics):
     """Metrics in memory, for tests and small programs.
 
     >>> import tenure
@@ -65,7 +99,7 @@ class MemoryMetrics:
     >>> from tenure.metrics import MemoryMetrics
     >>> metrics = MemoryMetrics()
     >>> with tenure.local() as coordinator:
-    ...     tenure.LeaderElector(coordinator, metrics=metrics).run_if_leader("report", lambda: "done")
+    ...     tenure.LeaderElector(coordinator, listeners=[metrics]).run_if_leader("report", lambda: "done")
     'done'
     >>> flush(), metrics.counted("elections", result="elected"), metrics.observed("held_seconds").count
     (True, 1, 1)
@@ -147,7 +181,7 @@ class LabelPolicy:
         return value if value in self._names else OTHER
 
 
-class PrometheusMetrics:
+class PrometheusMetrics(Metrics):
     """Metrics for Prometheus, with the package ``prometheus_client`` (the extra ``prometheus``). Their names begin with
     ``tenure_``.
 

@@ -10,7 +10,6 @@ from math import inf
 from typing import Any, Final
 
 from tenure._elector_base import AnyCoordinator, ElectorBase
-from tenure._history import History
 from tenure._run import Run
 from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.client import AsyncLease, Candidacy, CandidateInfo, Lease, arguments
@@ -23,7 +22,6 @@ from tenure.cluster.platform.forks import PerProcess
 from tenure.cluster.protocol.limits import LEASE_MAX_MS
 from tenure.elector import LeaderElector
 from tenure.listeners import ElectionListener
-from tenure.metrics import Metrics
 from tenure.options import ElectionOptions, require_one_leader
 from tenure.strategies import FifoStrategy
 
@@ -103,8 +101,8 @@ class CandidateMixin(ElectorBase):
         ttl: arguments.Seconds = TTL_S,
         claim_timeout: arguments.Seconds = CLAIM_TIMEOUT_S,
         listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
+        history: ElectionListener | None = None,
+        metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
         require_one_leader(self.options, "a strategic election")

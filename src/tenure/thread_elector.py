@@ -12,7 +12,6 @@ from tenure._background import background
 from tenure._callables import check_returned, check_sync
 from tenure._elector_base import AnyCoordinator, BlockingGroupState
 from tenure._futures import ThreadFuture
-from tenure._history import History
 from tenure._run import Run
 from tenure._thread_pool import ThreadPool, run_in_pool
 from tenure.cluster.client import AsyncLease, arguments
@@ -21,7 +20,6 @@ from tenure.cluster.platform.forks import PerProcess
 from tenure.context import under_blocking_lease
 from tenure.future_elector import BackgroundMixin
 from tenure.listeners import ElectionListener
-from tenure.metrics import Metrics
 from tenure.options import ElectionOptions
 from tenure.results import RunResult
 
@@ -62,8 +60,8 @@ class ThreadLeaderElector(BackgroundMixin):
         options: ElectionOptions | None = None,
         *,
         listeners: Iterable[ElectionListener] = (),
-        history: History | None = None,
-        metrics: Metrics | None = None,
+        history: ElectionListener | None = None,
+        metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
         self._each_runs = PerProcess(_Runs)

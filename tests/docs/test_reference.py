@@ -22,7 +22,7 @@ LEVELS = frozenset({"debug", "info", "warning", "error", "exception", "critical"
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")
 EVENT_AND_FIELD = re.compile(EVENT.pattern + r" \w+=%")
 # Their first word is put together where they are logged.
-COMPOSED = {"handshake.refused", "history.full", "listener.full", "metrics.full", "peer.unreachable", "peer.uncallable"}
+COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreachable", "peer.uncallable"}
 
 
 def public_names() -> dict[str, list[str]]:

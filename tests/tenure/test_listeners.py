@@ -16,8 +16,9 @@ import pytest
 import tenure
 from tenure import ElectionEvent, ElectionListener, Unavailable, UsageError, leader_only
 from tenure._delivery_queue import QUEUED_MAX
+from tenure.history import History, MemorySink
 from tenure.listeners import flush
-from tenure.metrics import MemoryMetrics, Observed
+from tenure.metrics import MemoryMetrics, Metrics, Observed
 from tests.tenure.fake_coordinator import FakeCoordinator
 from tests.tenure.support_forms import FORMS, Form, failing
 
@@ -104,6 +105,17 @@ def test_every_form_is_measured(form: Form) -> None:
     assert metrics.observed("held_seconds", name="other") == Observed(0, 0.0, 0.0)
 
 
+def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
+    notes, memory, metrics = Notes(), MemorySink(), MemoryMetrics()
+    coordinator: Any = FakeCoordinator()
+    with History(memory) as history:
+        tenure.LeaderElector(coordinator, listeners=[notes, history, metrics]).run_if_leader("job", int)
+        assert flush(20)
+        (record,), (_, event) = memory.runs(), notes.told[-1]
+    assert (record.run_id, record.status, record.began_at, record.ended_at) == (event.run_id, event.outcome, event.began_at, event.at)
+    assert metrics.observed("held_seconds") == Observed(1, event.held, event.held)
+
+
 def test_a_loss_is_told_while_the_work_still_runs_and_only_once() -> None:
     notes = Notes()
     coordinator: Any = FakeCoordinator()
@@ -183,7 +195,7 @@ class BadListener(Notes):
         self.go_on.wait(60)
 
 
-class BadMetrics:
+class BadMetrics(Metrics):
     def __init__(self, error: type[BaseException]) -> None:
         self.error = error
 
@@ -213,8 +225,8 @@ def test_metrics_that_raise_harm_no_run(error: type[BaseException], caplog: pyte
     for _ in range(3):
         assert elector.run_if_leader("job", lambda: 5) == 5
         assert flush(20)
-    # For each run: the election and its wait, and the end and the time of holding.
-    assert caplog.text.count("metrics.failed metrics=BadMetrics") == 3 * 4
+    for method in ("on_elected", "on_ended"):
+        assert caplog.text.count(f"listener.failed listener=BadMetrics call={method}") == 3
 
 
 def test_a_listener_that_hangs_delays_no_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:

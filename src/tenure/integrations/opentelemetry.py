@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from tenure._extras import extra
 from tenure.listeners import ElectionEvent, ElectionListener
-from tenure.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Names
+from tenure.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
 
 with extra("opentelemetry"):
     from opentelemetry import metrics, trace
@@ -56,7 +56,7 @@ class TracingListener(ElectionListener):
             span.end()
 
 
-class OpenTelemetryMetrics:
+class OpenTelemetryMetrics(Metrics):
     """The metrics of electors (``tenure.metrics``), under names such as ``tenure.elections``.
 
     Args:
