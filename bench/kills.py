@@ -49,7 +49,7 @@ Counts how often each time of a schedule is handed out while processes are kille
 
 {MACHINES} "machines" run {WORKERS} workers each (Celery: one beat each; APScheduler and Celery alone: one process in all, as their
 documentation asks). One of {JOBS} jobs is due every {EVERY_S} s and works for {WORK_S} s.
-Leases and locks last {LEASE_S} s (tenure's beat: 1.5 s).
+Leases and locks last {LEASE_S} s.
 Every few seconds one process of each form is killed with SIGKILL, mostly the one that worked last, and started again at once.
 """
 EPILOG = """\

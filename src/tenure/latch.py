@@ -231,7 +231,7 @@ class LeaderLatch(BlockingState):
         """``close`` without waiting for the release."""
         self._closed = True
         if self._inner is not None:
-            background().call(self._inner.begin_close)
+            background().run(self._end(self._inner))
 
     async def _end(self, inner: AsyncLeaderLatch) -> None:
         await inner.close()

@@ -112,19 +112,23 @@ def test_a_job_that_another_process_adds_is_run_by_the_leader(tenure_group: Node
             processes.close()
 
 
-def test_a_job_that_has_run_for_the_last_time_leaves_no_record() -> None:
+def test_a_job_that_has_run_for_the_last_time_leaves_no_record(tmp_path: Path) -> None:
     """The nodes keep a limited number of records. Beyond it, no job would run any more."""
+    from apscheduler.events import EVENT_JOB_EXECUTED
+
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     with tenure.local() as coordinator:
         scheduler = BackgroundScheduler(coordinator=coordinator)
         ran: list[int] = []
-        for number in range(3):
-            scheduler.add_job(ran.append, "date", args=[number], id=f"once-{number}")
+        scheduler.add_jobstore("sqlalchemy", url=f"sqlite:///{tmp_path}/jobs.sqlite")
+        scheduler.add_listener(ran.append, EVENT_JOB_EXECUTED)
+        for _ in range(3):
+            scheduler.add_job("os:getpid")
         scheduler.start()
         eventually(lambda: len(ran) == 3 and not scheduler.get_jobs(), 10.0, "all have run")
         scheduler.shutdown()
-        assert [coordinator.records.get(scheduler._key(f"once-{number}")) for number in range(3)] == [None] * 3
+        assert not list(coordinator.records.list())
 
 
 def test_a_broken_job_store_and_a_job_without_its_executor_hold_up_no_other_job() -> None:
@@ -140,8 +144,8 @@ def test_a_broken_job_store_and_a_job_without_its_executor_hold_up_no_other_job(
         scheduler = BackgroundScheduler(coordinator=coordinator, refresh=0.05)
         ran: list[int] = []
         scheduler.add_jobstore(Broken(), "broken")
-        scheduler.add_job(ran.append, "interval", args=[0], seconds=0.05, executor="missing")
-        scheduler.add_job(ran.append, "interval", args=[1], seconds=0.05)
+        scheduler.add_job(ran.append, "interval", args=[0], seconds=0.05, executor="missing", id="0")
+        scheduler.add_job(ran.append, "interval", args=[1], seconds=0.05, id="1")
         scheduler.start()
         eventually(lambda: len(ran) > 5, 5.0, "the other job runs")
         scheduler.shutdown()
@@ -194,11 +198,93 @@ def test_a_job_runs_once_although_the_reply_to_its_record_was_lost(monkeypatch: 
     with tenure.local() as coordinator:
         scheduler = BackgroundScheduler(coordinator=coordinator, refresh=0.05)
         ran: list[int] = []
-        scheduler.add_job(ran.append, "date", args=[1])
+        scheduler.add_job(ran.append, "date", args=[1], id="once")
         scheduler.start()
         eventually(lambda: not scheduler.get_jobs(), 10.0, "it is over")
         scheduler.shutdown()
         assert ran == [1]
+
+
+@pytest.mark.shows("J14")
+def test_job_in_memory_without_an_id_is_refused() -> None:
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match='id="report"'):
+        BackgroundScheduler(coordinator=coordinator).add_job(print, "interval", hours=1)
+
+
+@pytest.mark.shows("J16")
+def test_only_a_running_scheduler_leads() -> None:
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    with tenure.local() as coordinator:
+        paused, running = (BackgroundScheduler(coordinator=coordinator) for _ in range(2))
+        paused.start(paused=True)
+        running.start()
+        eventually(lambda: running.is_leader, 10.0, "the running one leads")
+        assert not coordinator.state("apscheduler").waiting
+        paused.resume()
+        running.pause()
+        eventually(lambda: paused.is_leader, 10.0, "the one that was resumed leads")
+        paused.shutdown()
+        running.shutdown()
+
+
+@pytest.mark.shows("J16")
+@pytest.mark.parametrize("fault", ["get_due_jobs", "update_job", "submit_job"])
+def test_leader_whose_store_or_executor_fails_steps_down(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    def broken(*arguments: object) -> None:
+        raise OSError("no connection")
+
+    with tenure.local() as coordinator:
+        first, second = (BackgroundScheduler(coordinator=coordinator, refresh=0.05) for _ in range(2))
+        first.add_job(int, "interval", seconds=0.05, id="job")
+        first.start()
+        eventually(lambda: first.is_leader, 10.0, "the first one leads")
+        second.start()
+        eventually(lambda: coordinator.state("apscheduler").waiting, 10.0, "the second one waits")
+        monkeypatch.setattr((first._executors if fault == "submit_job" else first._jobstores)["default"], fault, broken)
+        eventually(lambda: second.is_leader, 10.0, "the second one leads")
+        first.shutdown()
+        second.shutdown()
+
+
+@pytest.mark.parametrize("stop", ["pause", "shutdown"])
+def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    began, may_end = threading.Event(), threading.Event()
+    with tenure.local() as coordinator:
+        scheduler = BackgroundScheduler(coordinator=coordinator)
+        scheduler.add_job(lambda: (began.set(), may_end.wait(20)), id="slow")  # type: ignore[func-returns-value]
+        scheduler.start()
+        assert began.wait(10)
+        scheduler.pause() if stop == "pause" else scheduler.shutdown(wait=False)
+        assert coordinator.acquire("apscheduler", wait_time=0.2) is None
+        may_end.set()
+        assert coordinator.acquire("apscheduler", wait_time=10) is not None
+        if scheduler.running:
+            scheduler.shutdown()
+
+
+def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    lose_a_reply(monkeypatch, 0)
+    ran: list[int] = []
+    with tenure.local() as coordinator:
+        first, second = (BackgroundScheduler(coordinator=coordinator, refresh=20) for _ in range(2))
+        first.add_job(ran.append, args=[1], id="once")
+        second.add_job(ran.append, args=[2], id="once", misfire_grace_time=None, next_run_time=first.get_job("once").trigger.run_date)
+        first.start()
+        eventually(lambda: list(coordinator.records.list()), 10.0, "the run is written down")
+        first.shutdown()
+        second.start()
+        eventually(lambda: not second.get_jobs(), 10.0, "it is over")
+        second.shutdown()
+        assert len(ran) == 1
 
 
 def test_the_program_of_the_page_runs(tenure_group: NodeGroup, tmp_path: Path) -> None:

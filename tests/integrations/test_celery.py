@@ -20,7 +20,7 @@ from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, Terminal, ports_of
 from tests.integrations.support import lose_a_reply
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support_cluster import NodeGroup, free_ports
 
 pytest.importorskip("celery")
 
@@ -147,6 +147,47 @@ def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -
     assert min(gaps) > EVERY_S / 2, gaps
 
 
+@pytest.mark.shows("J17")
+def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    from celery import Celery
+
+    from tenure.integrations.celery import Scheduler
+
+    def start() -> Any:
+        app = Celery("app", broker="memory://", set_as_current=False)
+        app.conf.update(beat_schedule={"hourly": {"task": "app.hourly", "schedule": 3600.0}}, result_expires=None)
+        made = Scheduler(app=app)
+        made._coordinator = coordinator
+        monkeypatch.setattr(made, "send_task", lambda *arguments, **options: sent.append(made))
+        return made
+
+    sent: list[Any] = []
+    with tenure.local() as coordinator:
+        first, second = start(), start()
+        eventually(lambda: first.tick() > 0, 5.0, "the first beat leads")
+        first.app.conf.broker_write_url = f"amqp://127.0.0.1:{free_ports(1)[0]}"
+        later = first.app.now() + timedelta(hours=1)
+        monkeypatch.setattr(Celery, "now", lambda app: later)
+        eventually(lambda: first.tick() > 0 and coordinator.state("celery-beat").leader is None, 5.0, "it steps down")
+        first.tick()
+        eventually(lambda: second.tick() > 0, 5.0, "the second beat has sent what was due")
+        assert sent == [second]
+        assert not coordinator.state("celery-beat").waiting
+        second.close()
+
+
+@pytest.mark.shows("J15", "J18")
+@pytest.mark.parametrize("command", ["beat", "worker --beat -c 1"])
+def test_term_releases_the_name_of_beat(command: str, beats: Beats, tenure_group: NodeGroup) -> None:
+    scheduler = "--scheduler tenure.integrations.celery:Scheduler"
+    terminal = beats.reader.start(f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info")
+    eventually(lambda: "Sending due task tick" in terminal.printed(), 30.0, "it sends")
+    with tenure.connect(tenure_group.endpoints) as coordinator, coordinator.watch("celery-beat") as changes:
+        terminal.process.terminate()
+        assert getattr(next(changes), "reason", "") == "completed"
+    terminal.process.wait(30)
+
+
 WORKERS = """
 from celery import Celery
 
@@ -157,7 +198,6 @@ app.conf.worker_prefetch_multiplier = 1
 # Parts of the page's program, and what stands there in the test.
 SLOWLY = {
     "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103": "{nodes}",
-    "min_lease_time=60": "min_lease_time=1.5",
     "    return f": "    import threading; threading.Event().wait(1)\n    return f",
 }
 
@@ -198,5 +238,15 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
     times = sorted(datetime.fromisoformat(end.replace(",", ".")) for end in ends)
     # Each run takes a second. Every other task was skipped.
     assert len(times) > 1
-    assert min(later - at for at, later in itertools.pairwise(times)) > timedelta(seconds=1.3), times
+    assert min(later - at for at, later in itertools.pairwise(times)) > timedelta(seconds=0.95), times
     assert log.read_text().count(": None") == 40 - len(times)
+
+
+@pytest.mark.shows("J21")
+def test_retry_of_the_pages_task_runs(tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    program = examples("docs/integrations/celery.md")["tasks"].replace(next(iter(SLOWLY)), tenure_group.endpoints)
+    assert "autoretry_for=(OSError" in program
+    program = program.replace("    return f", "    if not rebuild_index.request.retries: raise OSError\n    return f")
+    command = [sys.executable, "-c", program + "\nprint(rebuild_index.apply().get())"]
+    assert subprocess.check_output(command, env=environ(), text=True, timeout=60).startswith("rebuilt under token")

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import shlex
+import shutil
+import signal
 import subprocess
 import sys
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
+import tenure
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support import eventually
@@ -111,20 +118,91 @@ def test_the_database_refuses_a_late_write(project: Path) -> None:
     assert printed == "11\nrefused 12\n", complaint
 
 
-def test_one_worker_of_all_does_the_periodic_work_and_the_site_starts_without_nodes(project: Path, tenure_group: NodeGroup) -> None:
-    tenure_group.start()
-    (project / "shop" / "schedules.py").write_text(
-        FILES["schedules"].replace('print("carts expired", flush=True)', "open('ran', 'a').write(f'{due.isoformat()}\\n')")
-    )
-    port = free_ports(1)[0]
-    server = start(project, tenure_group.endpoints, "gunicorn", "wsgi", "-b", f"127.0.0.1:{port}", "-w", "3")
-    try:
-        eventually(lambda: (project / "ran").exists() and len((project / "ran").read_text().split()) >= 4, 30.0, "it runs")
-    finally:
-        server.terminate()
-        server.communicate(timeout=30)
-    times = (project / "ran").read_text().split()
-    assert len(times) == len(set(times))
-    lonely = start(project, f"127.0.0.1:{port}", "gunicorn", "wsgi", "-b", f"127.0.0.1:{free_ports(1)[0]}", "--check-config")
-    lonely.communicate(timeout=30)
+def test_the_site_starts_without_nodes(project: Path) -> None:
+    lonely = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi")
+    assert lonely.communicate(timeout=30)[0] == ""
     assert lonely.returncode == 0
+
+
+# The function ends only when the test lets it. Then it needs a thread pool.
+HELD = """
+import asyncio, os
+from tenure.integrations.django import scheduled
+
+@scheduled("held", every=0.2)
+async def held(due):
+    with open("runs", "a", buffering=1) as runs:
+        print("began", due.isoformat(), os.getpid(), file=runs)
+        while not os.path.exists("may-end"):
+            await asyncio.to_thread(__import__("threading").Event().wait, 0.02)
+        print("ended", due.isoformat(), os.getpid(), file=runs)
+"""
+NOTE_THREADS = """
+import os
+open("threads", "a").write(f"{len(os.listdir('/proc/self/task')) if os.path.exists('/proc') else 1}\\n")
+"""
+ASGI = """
+from django.core.asgi import get_asgi_application
+from tenure.integrations.django import with_schedules
+application = with_schedules(get_asgi_application())
+"""
+GUNICORN = "gunicorn wsgi -b 127.0.0.1:PORT -w 2"
+UWSGI = "uwsgi --master --enable-threads --processes 4 --http-socket 127.0.0.1:PORT --module wsgi --need-app"
+STOP = ' --hook-master-start "unix_signal:15 gracefully_kill_them_all"'
+SERVERS = {
+    "gunicorn": GUNICORN,
+    "gunicorn-preload": f"{GUNICORN} --preload",
+    "gunicorn-max-requests": "gunicorn wsgi -b 127.0.0.1:PORT --preload --max-requests 1",
+    "uwsgi": UWSGI + STOP,
+    "uwsgi-lazy": f"{UWSGI} --lazy-apps --processes 1{STOP}",
+    "uvicorn": "uvicorn asgi:application --port PORT",
+}
+
+
+def answers(port: int) -> bool:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection, suppress(OSError):
+        connection.request("GET", "/")
+        return connection.getresponse().status == 404
+    return False
+
+
+@pytest.mark.shows("J2", "J18", "J22")
+@pytest.mark.parametrize("name", SERVERS)
+def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Path, tenure_group: NodeGroup) -> None:
+    port, runs, log = free_ports(1)[0], project / "runs", project / "log"
+    program, *arguments = shlex.split(SERVERS[name].replace("PORT", str(port)))
+    found = shutil.which(program, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    if program == "uwsgi" and found is None:
+        pytest.skip("needs uwsgi, of the dependency group servers")
+    command = [str(found), "--virtualenv", sys.prefix] if program == "uwsgi" else [sys.executable, "-m", program]
+    tenure_group.start()
+    (project / "shop" / "schedules.py").write_text(HELD)
+    (project / "wsgi.py").write_text(FILES["wsgi"] + NOTE_THREADS)
+    (project / "asgi.py").write_text(ASGI)
+    variables = environ({"DJANGO_SETTINGS_MODULE": "settings", "TENURE_CONNECT": tenure_group.endpoints})
+    with log.open("w") as output:
+        server = subprocess.Popen([*command, *arguments], cwd=project, env=variables, stdout=output, stderr=output, start_new_session=True)
+    try:
+        eventually(lambda: runs.exists() and runs.read_text(), 30.0, "the function runs")
+        eventually(lambda: answers(port), 30.0, "the site answers")
+        if "--preload" in arguments or name == "uwsgi":
+            assert (project / "threads").read_text() == "1\n"
+            assert int(runs.read_text().split()[2]) != server.pid
+        if "--max-requests" not in arguments:
+            server.terminate()
+        with pytest.raises(subprocess.TimeoutExpired):
+            server.wait(1.0)
+        (project / "may-end").touch()
+        if "--max-requests" in arguments:
+            eventually(lambda: len({line.split()[2] for line in runs.read_text().splitlines()}) > 1, 30.0, "the next worker goes on")
+            server.terminate()
+        server.wait(30)
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+    lines = [line.split() for line in runs.read_text().splitlines()]
+    times = list(dict.fromkeys(due for _, due, _ in lines))
+    assert [line[:2] for line in lines] == [[word, due] for due in times for word in ("began", "ended")], log.read_text()
+    with tenure.connect(tenure_group.endpoints) as coordinator:
+        assert coordinator.state("held").leader is None

@@ -115,6 +115,7 @@ def test_a_request_is_sent_on_to_the_leader(serve: Serve, tenure_group: NodeGrou
     (leading,) = leaders()
     assert httpx.get(f"{leading}/healthz").json() == {"leads": ["prices"]}
     other = first if leading == second else second
+    assert httpx.post(f"{other}/prices%2Freset").headers["location"] == f"{leading}/prices%2Freset"
     sent_on = httpx.post(other + path, follow_redirects=True)
     assert (sent_on.status_code, str(sent_on.url), sent_on.json()) == (200, leading + path, "done by the leader")
 

@@ -1,28 +1,33 @@
 """APScheduler 3: start the same scheduler in many processes, and each job fires in one of them.
 
-APScheduler's own round hands a job out first and moves it on in the job store afterwards. So a process that dies in between leaves the same
-time to the next one. The round here writes each time down under the lease's token before the job is handed out.
+APScheduler's own round hands out the jobs, in the process that leads. It sees only the runs that were written down under the lease first.
+Otherwise a process that dies before it has updated the job store would leave the same run to the next one.
 """
 
 from __future__ import annotations
 
-import asyncio
+import inspect
 import logging
+import math
+import threading
+from collections.abc import Callable, Iterator
+from concurrent import futures
 from contextlib import suppress
-from datetime import datetime
-from functools import partial
-from hashlib import sha256
-from typing import Any, Final
+from datetime import datetime, timezone
+from functools import cached_property, partial
+from typing import Any, Final, TypeAlias
 
 from tenure._extras import extra
-from tenure.cluster.client import Coordinator
-from tenure.cluster.errors import CoordinationError, LeaseLostError
+from tenure.cluster.client import Coordinator, Lease, arguments
+from tenure.cluster.errors import CoordinationError, UsageError
+from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
 from tenure.latch import LeaderLatch
 from tenure.options import ElectionOptions, require_one_leader
 
 with extra("apscheduler"):
-    from apscheduler.events import EVENT_JOB_MAX_INSTANCES, EVENT_JOB_SUBMITTED, JobSubmissionEvent
+    from apscheduler import events
     from apscheduler.executors.base import MaxInstancesReachedError
+    from apscheduler.jobstores.memory import MemoryJobStore
     from apscheduler.schedulers.asyncio import AsyncIOScheduler as _AsyncIOScheduler
     from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
     from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
@@ -32,10 +37,15 @@ __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 
 log = logging.getLogger(__name__)
 
-# How late a job may be and still run, unless it says otherwise: while a leader is replaced, nobody hands out jobs.
-MISFIRE_GRACE_S: Final = 60
-# For one record. Meanwhile the job stores are locked.
-CLAIM_TIMEOUT_S: Final = 1.0
+# APScheduler's default for ``misfire_grace_time``. It is shorter than a failover.
+DEFAULT_GRACE_S: Final = 1
+# The longest wait for a leader that does not count against that default.
+FAILOVER_S: Final = 60.0
+# How often a leader that steps down looks whether its jobs have ended.
+LOOK_S: Final = 0.02
+
+# Gets a job, the alias of its store, the time and the lease. None: the job waits for the next round.
+Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], Claim | None]
 
 
 class _LeaderMixin(BaseScheduler):
@@ -43,8 +53,8 @@ class _LeaderMixin(BaseScheduler):
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler.
-        leader_name: the name that is led: one for all schedulers that share a job store.
-        leader_options: by default a lease of 3 s. That is how long jobs wait after the leading process was killed.
+        leader_name: the name that is led: one for all schedulers that share their jobs.
+        leader_options: by default a lease of 3 s. That is how long jobs wait after the leader's machine died.
         refresh: seconds after which the leader looks for jobs that other processes have added.
         *args, **kwargs: as of the scheduler of APScheduler.
     """
@@ -58,153 +68,302 @@ class _LeaderMixin(BaseScheduler):
         refresh: float = 1.0,
         **kwargs: Any,
     ) -> None:
+        arguments.name(leader_name, "leader_name")
         self._coordinator = coordinator
         self._leader_name = leader_name
+        # The latch checks the options.
+        self._leader_options = LeaderLatch(coordinator, leader_options or ElectionOptions(lease_time=3.0)).options
+        require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
-        # By record: the token of a write that got no reply, and the last time before it. If it was applied, nobody has run for its times.
-        self._unsure: dict[str, tuple[int, datetime | None]] = {}
-        options = leader_options or ElectionOptions(lease_time=3.0)
-        self._latch = LeaderLatch(coordinator, options, on_elected=lambda lease: self.wakeup())
-        require_one_leader(self._latch.options, "a scheduler")
-        kwargs["job_defaults"] = {"misfire_grace_time": MISFIRE_GRACE_S, **kwargs.get("job_defaults", {})}
+        self._claims = RunClaims(coordinator.records, leader_name)
+        # There is a latch while the scheduler runs and is not paused. The lock is reentrant for ``shutdown`` in a signal handler.
+        self._latch: LeaderLatch | None = None
+        self._latch_lock = threading.RLock()
+        self._closing: LeaderLatch | None = None
+        # APScheduler alone would have handed out at once what became due after this time.
+        self._on_time_since = 0.0
+        self._stepped_down = -math.inf
+        # By store and id: when a job in memory was added or changed.
+        self._added: dict[tuple[str, str], float] = {}
         super().__init__(*args, **kwargs)
+        self.add_listener(self._note_change, events.EVENT_JOB_ADDED | events.EVENT_JOB_MODIFIED)
+        self.add_listener(self._note_state, events.EVENT_SCHEDULER_STARTED | events.EVENT_SCHEDULER_SHUTDOWN)
+        self.add_listener(self._note_state, events.EVENT_SCHEDULER_PAUSED | events.EVENT_SCHEDULER_RESUMED)
 
     @property
     def is_leader(self) -> bool:
         """Whether this process hands out the jobs now."""
-        return self._latch.is_leader
+        return self._lease() is not None
 
-    def start(self, *args: Any, **kwargs: Any) -> None:
-        self._latch.start(self._leader_name)
-        super().start(*args, **kwargs)
+    def add_job(self, /, *args: Any, **kwargs: Any) -> Any:
+        """As in APScheduler. Raises UsageError if a job for the memory store has no ``id``."""
+        given = inspect.signature(super().add_job).bind(*args, **kwargs).arguments
+        alias = given.get("jobstore", "default")
+        if not given.get("id") and (self._in_memory(alias) or (alias == "default" and alias not in self._jobstores)):
+            hint = 'give it the same id in every process, such as id="report", or add a shared job store first'
+            raise UsageError("a job in the memory store has no id, so each process would run its own copy", hint)
+        return super().add_job(*args, **kwargs)
 
-    def shutdown(self, *args: Any, **kwargs: Any) -> None:
-        super().shutdown(*args, **kwargs)
-        self._latch.close()
+    def _in_memory(self, alias: str) -> bool:
+        return isinstance(self._jobstores.get(alias), MemoryJobStore)
+
+    def _note_change(self, event: Any) -> None:
+        if self._in_memory(event.jobstore):
+            self._added[event.jobstore, event.job_id] = _now()
+
+    def _note_state(self, event: Any) -> None:
+        self._on_time_since = _now()
+        if self.state != STATE_RUNNING:
+            self._leave()
+
+    def _lease(self) -> Lease | None:
+        latch = self._latch
+        return None if latch is None else latch.lease
+
+    def _stand(self) -> Lease | None:
+        """Take part in the election if this scheduler can hand out jobs. Returns the lease if it leads."""
+        with self._latch_lock:
+            # While the interpreter exits, thread pools take no more work.
+            if self.state != STATE_RUNNING or getattr(threading, "_SHUTTING_DOWN", False):
+                self._leave()
+            elif self._latch is None:
+                latch = LeaderLatch(self._coordinator, self._leader_options, on_elected=self._wake, on_lost=self._finish)
+                latch.start(self._leader_name)
+                self._latch = latch
+            return self._lease()
+
+    def _leave(self) -> None:
+        """Hand out no more jobs. The name is released in the background, after ``_finish``."""
+        with self._latch_lock:
+            latch, self._latch = self._latch, None
+            if latch is not None:
+                self._closing = latch
+                latch._begin_close()
+
+    def _leave_and_wait(self) -> None:
+        """``_leave``, and wait for the release unless jobs still run."""
+        self._leave()
+        if self._closing is not None and not self._busy():
+            self._closing.close()
+
+    def _busy(self) -> bool:
+        return any(any(executor._instances.copy().values()) for executor in self._executors.copy().values())
+
+    def _wake(self, cause: object) -> None:
+        # An asyncio scheduler that has just stopped has no loop, or a closed one.
+        with suppress(AttributeError, RuntimeError):
+            self.wakeup()
+
+    def _finish(self, lease: Lease) -> None:
+        """Keep the name until the running jobs have ended: ``max_instances`` counts in one process only."""
+        self._claims.give_back(lease)
+        while self._busy() and not lease.lost.wait(LOOK_S):
+            pass
+
+    def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> Claim:
+        return self._claims.claim(job, alias, now, lease, self._added.get((alias, job.id)))
+
+    def _forget(self, claim: Claim, lease: Lease) -> None:
+        self._claims.forget(claim, lease)
 
     def _process_jobs(self) -> float | None:
-        """One round, as of ``BaseScheduler``. Returns the seconds until the next one; None: when somebody wakes it up."""
-        wait, now = self._refresh, datetime.now(self.timezone)
-        events: list[JobSubmissionEvent] = []
-        with self._jobstores_lock:
-            # Once ``shutdown`` has had this lock, no executor takes a job: what is due is left to the next process that leads.
-            if self.state != STATE_RUNNING or not self.is_leader:
-                return None
-            for alias, store in self._jobstores.items():
-                try:
-                    for job in store.get_due_jobs(now):
-                        events += self._hand_out(job, alias, store, now)
-                    due = store.get_next_run_time()
-                except CoordinationError as error:
-                    # The job stays due in its store, for this process or for the next that leads.
-                    log.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, error)
-                    wait = self._refresh
-                    break
-                except Exception:
-                    # The jobs of the other stores must not wait for this one.
-                    log.exception("apscheduler.job_store_failed name=%s store=%s", self._leader_name, alias)
-                    continue
-                if due is not None:
-                    wait = min(wait, max(0.0, due.timestamp() - datetime.now(self.timezone).timestamp()))
-        for event in events:
-            self._dispatch_event(event)
-        return wait
+        return self._round(self._stand(), self._claim)
 
-    def _hand_out(self, job: Any, alias: str, store: Any, now: datetime) -> list[JobSubmissionEvent]:
-        run_times = job._get_run_times(now)
-        if job.coalesce:
-            run_times = run_times[-1:]
-        events = []
-        if claimed := self._claim(job.id, run_times):
-            try:
-                self._submit(job, claimed)
-                events.append(JobSubmissionEvent(EVENT_JOB_SUBMITTED, job.id, alias, claimed))
-            except MaxInstancesReachedError:
-                log.warning("apscheduler.max_instances job=%s max=%d", job.id, job.max_instances)
-                events.append(JobSubmissionEvent(EVENT_JOB_MAX_INSTANCES, job.id, alias, claimed))
-            except Exception:
-                # This run is lost, as with APScheduler alone. Other jobs must not wait for it.
-                log.exception("apscheduler.not_submitted job=%s executor=%s", job.id, job.executor)
-        following = job.trigger.get_next_fire_time(run_times[-1], now)
-        if following is None:
-            self.remove_job(job.id, alias)
-            # Else each job that runs once would leave a record, until the nodes take no more. One that stays after an error does no harm.
-            with suppress(CoordinationError):
-                self._coordinator.records.delete(self._key(job.id), lease=self._latch.lease, timeout=CLAIM_TIMEOUT_S)
-        else:
-            job._modify(next_run_time=following)
-            store.update_job(job)
-        return events
-
-    def _claim(self, job_id: str, run_times: list[datetime]) -> list[datetime]:
-        """Those of the times that nobody has handed out yet; from now on this process has.
-
-        Raises:
-            CoordinationError: it is not known, or this process leads no more. Nothing may be handed out.
-        """
-        lease = self._latch.lease
+    def _round(self, lease: Lease | None, claim: Claimer) -> float | None:
+        """Run APScheduler's own round, if this process leads. Returns the seconds until the next one."""
         if lease is None:
-            raise LeaseLostError(f"this process does not lead {self._leader_name!r} any more")
-        key = self._key(job_id)
-        record = self._coordinator.records.get(key, timeout=CLAIM_TIMEOUT_S)
-        last = None if record is None else datetime.fromisoformat(record.value.decode())
-        token, before = self._unsure.get(key, (0, None))
-        if record is not None and record.token == token:
-            last = before
-        claimed = [at for at in run_times if last is None or at > last]
-        if claimed:
-            self._unsure[key] = lease.token, last
-            value = claimed[-1].isoformat().encode()
-            self._coordinator.records.put(key, value, lease=lease, timeout=CLAIM_TIMEOUT_S)
-            del self._unsure[key]
-        return claimed
-
-    def _key(self, job_id: str) -> str:
-        return f"{self._leader_name}/{sha256(job_id.encode()).hexdigest()[:32]}"
-
-    def _submit(self, job: Any, run_times: list[datetime]) -> None:
-        self._lookup_executor(job.executor).submit_job(job, run_times)
-
-    def _real_add_job(self, job: Any, jobstore_alias: str, replace_existing: bool) -> None:
-        """A job that each process adds as it starts keeps its next time: else it would never run while processes come and go."""
-        if replace_existing and not hasattr(job, "next_run_time"):
-            stored = self._lookup_jobstore(jobstore_alias).lookup_job(job.id)
-            if stored is not None and str(stored.trigger) == str(job.trigger):
-                job._modify(next_run_time=stored.next_run_time)
-        super()._real_add_job(job, jobstore_alias, replace_existing)
+            return self._refresh if self.state == STATE_RUNNING else None
+        began, view = _now(), _Round(self, lease, claim)
+        wait: float | None = None
+        try:
+            wait = BaseScheduler._process_jobs(view)
+        except Exception as error:
+            view.failure = error
+        if view.postponed is not None:
+            log.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
+        elif view.failure is None:
+            self._on_time_since = began
+        # If all processes have the same fault, they must not pass the name around all the time.
+        if view.failure is not None and abs(began - self._stepped_down) > self.jobstore_retry_interval:
+            log.error("apscheduler.steps_down name=%s", self._leader_name, exc_info=view.failure)
+            self._stepped_down = began
+            self._leave()
+            return 0.0
+        return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
 
 
-class BackgroundScheduler(_LeaderMixin, _BackgroundScheduler):
-    """APScheduler's ``BackgroundScheduler`` for many processes with one job store. Give it a ``coordinator``.
+class _View:
+    """Stands in for an object, except for the attributes that it has itself."""
+
+    def __init__(self, target: Any, **own: Any) -> None:
+        self._target = target
+        vars(self).update(own)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._target, name)
+
+    def __str__(self) -> str:
+        return str(self._target)
+
+
+class _Round(_View):
+    """The scheduler as APScheduler's round sees it: its stores have only those due runs that this process has claimed."""
+
+    def __init__(self, scheduler: _LeaderMixin, lease: Lease, claim: Claimer) -> None:
+        super().__init__(scheduler)
+        self._scheduler, self._held, self._claimer = scheduler, lease, claim
+        # Why the nodes wrote no claim, and why a store or an executor did not work.
+        self.postponed: CoordinationError | None = None
+        self.failure: Exception | None = None
+
+    @property
+    def _jobstores(self) -> dict[str, _View]:
+        return {
+            alias: _View(store, get_due_jobs=partial(self._due, alias, store), update_job=partial(self._update, store))
+            for alias, store in self._scheduler._jobstores.items()
+        }
+
+    def _lookup_executor(self, alias: str) -> _View:
+        executor = self._scheduler._lookup_executor(alias)
+        return _View(executor, submit_job=partial(self._submit, executor))
+
+    def _due(self, alias: str, store: Any, now: datetime) -> Iterator[_View]:
+        try:
+            return self._claimed(store.get_due_jobs(now), alias, store, now)
+        except Exception as error:
+            self.failure = error
+            raise
+
+    def _claimed(self, jobs: list[Any], alias: str, store: Any, now: datetime) -> Iterator[_View]:
+        """Claims each job only when its turn has come, so that a kill loses one run at most."""
+        scheduler = self._scheduler
+        for job in jobs:
+            if self.postponed is not None or scheduler.state != STATE_RUNNING or scheduler._lease() is not self._held:
+                return
+            try:
+                claim = self._claimer(job, alias, now, self._held)
+            except CoordinationError as error:
+                self.postponed = error
+                return
+            if claim is None or claim.found != job.next_run_time:
+                continue
+            if claim.times:
+                if not scheduler._claims.use(claim):
+                    continue
+                yield _View(job, _get_run_times=partial(_times_of, claim))
+            elif claim.first is None:
+                scheduler.remove_job(job.id, alias)
+            else:
+                job._modify(next_run_time=claim.first)
+                store.update_job(job)
+            # A job that was not moved on was removed. The other processes still have their copies of a job in memory.
+            if job.next_run_time == claim.found and not scheduler._in_memory(alias):
+                scheduler._forget(claim, self._held)
+
+    def _update(self, store: Any, due: _View) -> None:
+        store.update_job(due._target)
+
+    def _submit(self, executor: Any, due: _View, times: list[datetime]) -> None:
+        job = due._target
+        if job.misfire_grace_time == DEFAULT_GRACE_S:
+            job = copy_of(job)
+            waited = _now() - max(times[0].timestamp(), self._scheduler._on_time_since)
+            job.misfire_grace_time += min(max(waited, 0.0), FAILOVER_S)
+        try:
+            executor.submit_job(job, times)
+        except Exception as error:
+            if not isinstance(error, MaxInstancesReachedError):
+                self.failure = error
+            raise
+
+
+def _now() -> float:
+    """By the wall clock, as APScheduler counts."""
+    return datetime.now(timezone.utc).timestamp()
+
+
+def _times_of(claim: Claim, now: datetime) -> list[datetime]:
+    return claim.times
+
+
+class BlockingScheduler(_LeaderMixin, _BlockingScheduler):
+    """APScheduler's ``BlockingScheduler`` for many processes. Give it a ``coordinator``."""
+
+    def _main_loop(self) -> None:
+        try:
+            super()._main_loop()
+        finally:
+            # After Ctrl-C the scheduler still counts as running.
+            self._leave_and_wait()
+
+
+class BackgroundScheduler(BlockingScheduler, _BackgroundScheduler):
+    """APScheduler's ``BackgroundScheduler`` for many processes. Give it a ``coordinator``.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
     ...     scheduler = BackgroundScheduler(coordinator=coordinator)
-    ...     job = scheduler.add_job(print, "interval", hours=1, args=["fired"])
+    ...     job = scheduler.add_job(print, "interval", hours=1, args=["fired"], id="print")
     ...     scheduler.start()
     ...     scheduler.shutdown()
     """
 
-
-class BlockingScheduler(_LeaderMixin, _BlockingScheduler):
-    """APScheduler's ``BlockingScheduler`` for many processes with one job store."""
+    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+        super().shutdown(*args, **kwargs)
+        self._leave_and_wait()
 
 
 class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
-    """APScheduler's ``AsyncIOScheduler`` for many processes with one job store. Its rounds run on a thread, so they hold up no loop."""
+    """APScheduler's ``AsyncIOScheduler`` for many processes. It waits for the nodes on a thread, so it holds up no loop."""
 
-    def wakeup(self) -> None:
-        self._eventloop.call_soon_threadsafe(self._begin_round)
+    _claiming: futures.Future[tuple[Lease | None, Claimer]] | None = None
 
-    def _begin_round(self) -> None:
-        self._stop_timer()
-        loop = self._eventloop
-        if loop is not None:
-            loop.run_in_executor(None, self._process_jobs).add_done_callback(self._end_round)
+    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+        super().shutdown(*args, **kwargs)
+        self._leave()
+        # The program may close the coordinator next. This holds up the loop for one release, and briefly in an outage.
+        with suppress(RuntimeError):
+            futures.wait([self._claim_thread.submit(self._leave_and_wait)], TIMEOUT_S)
 
-    def _end_round(self, ended: asyncio.Future[float | None]) -> None:
-        if self._eventloop is not None and not ended.cancelled():
-            self._start_timer(ended.result())
+    def _process_jobs(self) -> float | None:
+        """Claims the due jobs on a thread. That wakes the scheduler up again, and the round runs on the loop."""
+        claiming = self._claiming
+        if claiming is None and self.state == STATE_RUNNING:
+            self._claiming = self._claim_thread.submit(self._claim_all)
+            self._claiming.add_done_callback(self._wake)
+        if claiming is None or not claiming.done():
+            return None
+        self._claiming = None
+        lease, claim = claiming.result()
+        if lease is None and self.is_leader:
+            return 0.0
+        return self._round(lease, claim)
 
-    def _submit(self, job: Any, run_times: list[datetime]) -> None:
-        self._eventloop.call_soon_threadsafe(partial(super()._submit, job, run_times))
+    @cached_property
+    def _claim_thread(self) -> futures.ThreadPoolExecutor:
+        # Jobs may occupy all threads of the loop's own pool.
+        return futures.ThreadPoolExecutor(1, "tenure-apscheduler")
+
+    def _forget(self, claim: Claim, lease: Lease) -> None:
+        self._claim_thread.submit(super()._forget, claim, lease)
+
+    def _claim_all(self) -> tuple[Lease | None, Claimer]:
+        lease, now = self._stand(), datetime.now(self.timezone)
+        claims: dict[tuple[str, str], Claim] = {}
+        errors: list[Exception] = []
+        for alias, store in self._jobstores.copy().items():
+            try:
+                with self._jobstores_lock:
+                    jobs = [copy_of(job) for job in store.get_due_jobs(now)] if lease is not None and self.running else []
+                for job in jobs:
+                    if lease is not None and self._lease() is lease:
+                        claims[alias, job.id] = self._claim(job, alias, now, lease)
+            except Exception as error:
+                errors.append(error)
+
+        def prepared(job: Any, alias: str, now: datetime, lease: Lease) -> Claim | None:
+            if errors and (alias, job.id) not in claims:
+                raise errors[0]
+            return claims.get((alias, job.id))
+
+        return lease, prepared

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import re
+import threading
 from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
@@ -21,25 +23,30 @@ __all__ = ["Scheduler"]
 
 log = logging.getLogger(__name__)
 
-# How long beat waits before it looks again whether it shall end, or whether the nodes answer.
+# How long beat waits before it looks again whether it shall end, or whether the nodes and the broker answer.
 LOOK_S: Final = 1.0
-# Short, because a lost lease costs beat nothing: it interrupts no work, and the records say what was sent.
-LEASE_S: Final = 1.5
+LEASE_S: Final = 3.0
+# A leader that waits this long for the broker steps down.
+STUCK_S: Final = 5.0
+
+
+class _NoBroker(Exception):
+    """The broker cannot be reached. Nothing was sent."""
 
 
 class Scheduler(beat.Scheduler):
     """Beat's scheduler, except that only the machine that leads sends tasks, and the others know what it has sent.
 
-    When each task was sent last stands in a record of the raft group. It is written under the lease's token before the task is sent. So
+    Records of the raft group take the place of beat's schedule file. Each is written under the lease's token before its task is sent. So
     each task is sent once for each of its times, also when the leading machine dies. If it dies right between the two, that task is not
-    sent.
+    sent. A beat that cannot reach the broker does not lead.
 
     Settings of the Celery application, or variables of the environment:
 
     - ``tenure_connect`` (``TENURE_CONNECT``): the addresses of the nodes.
     - ``tenure_secret_file`` (``TENURE_SECRET_FILE``): see the command line.
     - ``tenure_beat_name``: the name that is led, ``celery-beat`` by default.
-    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 1.5 by default.
+    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 3 by default.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -47,74 +54,155 @@ class Scheduler(beat.Scheduler):
         self._latch: LeaderLatch | None = None
         # The token under which the schedule was read.
         self._token = 0
-        # By record: the token of a write that got no reply, and the last time before it. If it was applied, nobody has sent that task.
-        self._unsure: dict[str, tuple[int, datetime]] = {}
+        # By name: each entry's last run and count, as this beat began with them.
+        self._initial: dict[str, tuple[datetime, int]] = {}
+        # By record: the token of a write that got no reply, and the value before it. If it was applied, nobody has sent that task.
+        self._unsure: dict[str, tuple[int, bytes]] = {}
+        self._ticking = False
+        # Whether the last tick sent a task, so that the broker is known to work.
+        self._just_sent = False
+        self._watchdog: threading.Timer | None = None
         super().__init__(*args, **kwargs)
 
     @property
     def _name(self) -> str:
         return str(self.app.conf.get("tenure_beat_name", "celery-beat"))
 
+    def setup_schedule(self) -> None:
+        # In the order of beat's default scheduler. That of the base class drops the built-in entries again.
+        self.merge_inplace(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Send the next task that is due, if this machine leads. Returns the seconds until the next look."""
-        # Settings that are missing or bad end beat: they do not mend themselves.
-        latch = self._latch or self._join()
+        self._ticking = True
         try:
-            if not latch.wait(LOOK_S):
-                return 0.0
-            lease = latch.lease
+            # Settings that are missing or bad end beat: they do not mend themselves.
+            return self._tick(self._latch or self._stand(), args, kwargs)
+        except _NoBroker as error:
+            self._step_down(error.__cause__)
+            return LOOK_S
+        finally:
+            self._ticking = False
+            if self._watchdog is not None:
+                self._watchdog.cancel()
+
+    def _tick(self, latch: LeaderLatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float:
+        try:
+            lease = latch.lease if latch.wait(LOOK_S) else None
             if lease is None:
                 return 0.0
             if lease.token != self._token:
                 self._load(lease)
             wait: float = super().tick(*args, **kwargs)
-            return wait
         except CoordinationError as error:
             # Nothing was sent. What is due stays due, here or on the next machine that leads.
             log.warning("celery.postponed name=%s reason=%s", self._name, error)
-            self._token = 0
-            return LOOK_S
+            self._token, wait = 0, LOOK_S
+        self._just_sent = self._just_sent and not wait
+        return wait
 
-    def _join(self) -> LeaderLatch:
+    def _stand(self) -> LeaderLatch:
         conf = self.app.conf
         if self._coordinator is None:
             self._coordinator = connect_as_configured(
                 {"TENURE_CONNECT": conf.get("tenure_connect"), "TENURE_SECRET_FILE": conf.get("tenure_secret_file")}
             )
-        options = ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S))
-        latch = LeaderLatch(self._coordinator, options)
+        latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S)))
+        self._reach_broker()
+        # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
+        _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
         latch.start(self._name)
         self._latch = latch
         return latch
 
+    def _step_down(self, reason: object) -> None:
+        """Leave the name to the next beat. The next tick takes part again, if it reaches the broker."""
+        log.warning("celery.steps_down name=%s reason=%s", self._name, reason)
+        latch, self._latch, self._just_sent = self._latch, None, False
+        if latch is not None:
+            latch.close()
+
+    def _reach_broker(self) -> None:
+        """Try each address of the broker once. Only a new connection shows, before a task is sent, that the broker is gone."""
+        try:
+            with self.app.connection_for_write() as connection:
+                connection.ensure_connection(max_retries=len(connection.alt), interval_start=0, interval_step=0, interval_max=0)
+        except Exception as error:
+            raise _NoBroker from error
+
     def _load(self, lease: Lease) -> None:
-        """Go on where the last leader stopped."""
-        # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
-        _ = self.producer.connection.default_channel, self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
+        """Go on where the last leader stopped, as beat does with its schedule file."""
+        prefix = f"{self._name}/"
+        stored = {}
+        for key, record in self._records.list(prefix):
+            if re.fullmatch("[0-9a-f]{32}", key.removeprefix(prefix)):
+                token, before = self._unsure.get(key, (0, b""))
+                stored[key] = before if record.token == token else record.value
         for entry in self.schedule.values():
-            record = self._records.get(self._key(entry))
-            token, before = self._unsure.get(self._key(entry), (0, None))
-            if record is None:
-                # From now on its first interval runs, whoever leads meanwhile.
-                self._write(entry, lease)
-            elif record.token == token:
-                entry.last_run_at = before
-            else:
-                entry.last_run_at = datetime.fromisoformat(record.value.decode())
+            value = stored.pop(self._key(entry), None)
+            self._restore(entry, value)
+            # From now on a new entry's first interval runs, whoever leads meanwhile.
+            if self._encode(entry) != value:
+                self._records.put(self._key(entry), self._encode(entry), lease=lease)
+        for key, value in stored.items():
+            # The entry was taken out. Its time stays, for a waiting beat of a release that still has it.
+            if b" " in value:
+                self._records.put(key, value.split()[0], lease=lease)
         self._heap = None
         self._token = lease.token
         log.info("celery.leads name=%s token=%d", self._name, lease.token)
 
+    def _restore(self, entry: Any, value: bytes | None) -> None:
+        began, count = self._initial.setdefault(entry.name, (entry.last_run_at, entry.total_run_count))
+        entry.last_run_at, entry.total_run_count = began, count
+        if value is None:
+            return
+        text, _, rest = value.decode().partition(" ")
+        runs, _, clock = rest.partition(" ")
+        last = datetime.fromisoformat(text)
+        # The text has only an offset. Celery needs the zone, to get over a change of the clocks.
+        last = last if last.tzinfo is None else last.astimezone(entry.default_now().tzinfo)
+        # At its start, beat forgets the other entries, and all of them if the time zone has changed. It never forgets a later run.
+        kept = clock == self._clock and entry.name in self.app.conf.beat_schedule
+        if kept or last.timestamp() > began.timestamp():
+            entry.last_run_at, entry.total_run_count = last, int(runs or count)
+
+    @property
+    def _clock(self) -> str:
+        return f"{self.app.conf.timezone} {self.app.conf.enable_utc}"
+
+    def _encode(self, entry: Any) -> bytes:
+        return f"{entry.last_run_at.isoformat()} {entry.total_run_count} {self._clock}".encode()
+
     def reserve(self, entry: Any) -> Any:
         """Write down that the task is sent now: beat sends it next."""
-        following = super().reserve(entry)
         lease = None if self._latch is None else self._latch.lease
         if lease is None:
             raise LeaseLostError(f"this machine does not lead {self._name!r} any more")
-        self._unsure[self._key(entry)] = lease.token, entry.last_run_at
-        self._write(following, lease)
-        del self._unsure[self._key(entry)]
+        if self._ticking:
+            self._watchdog = threading.Timer(STUCK_S, self._step_down, [f"no task was sent within {STUCK_S:g} s"])
+            self._watchdog.daemon = True
+            self._watchdog.start()
+        if not self._just_sent:
+            self._reach_broker()
+            _ = self.producer
+        following = super().reserve(entry)
+        key = self._key(entry)
+        self._unsure[key] = lease.token, self._encode(entry)
+        self._records.put(key, self._encode(following), lease=lease)
+        del self._unsure[key]
         return following
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            result = super().apply_async(*args, **kwargs)
+        except beat.SchedulingError as error:
+            # The task may have reached the broker, so nobody sends it again. Another machine may do better with the next one.
+            self._step_down(error)
+            raise
+        self._just_sent = True
+        return result
 
     @property
     def _records(self) -> Records:
@@ -124,12 +212,13 @@ class Scheduler(beat.Scheduler):
     def _key(self, entry: Any) -> str:
         return f"{self._name}/{sha256(entry.name.encode()).hexdigest()[:32]}"
 
-    def _write(self, entry: Any, lease: Lease) -> None:
-        self._records.put(self._key(entry), entry.last_run_at.isoformat().encode(), lease=lease)
-
     def close(self) -> None:
-        super().close()
-        if self._latch is not None:
-            self._latch.close()
+        if self._ticking:
+            # Beat's handler of TERM has interrupted a tick. Beat calls this again when the tick has ended.
+            return
+        latch, self._latch = self._latch, None
+        if latch is not None:
+            latch.close()
         if self._coordinator is not None:
             self._coordinator.close()
+        super().close()

@@ -2,57 +2,55 @@
 
 from __future__ import annotations
 
+import argparse
+import asyncio
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final
 
 from tenure._extras import extra
 from tenure.cluster.client import Coordinator
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.env import process_id
 from tenure.elector import LeaderElector
 from tenure.integrations._environment import connect_as_configured
+from tenure.integrations._workers import in_each_worker
 from tenure.options import ElectionOptions
 from tenure.results import ActionFailed, LeaseLost, Skipped
 from tenure.schedules import Schedule, leader_scheduled
 
 with extra("django"):
+    from asgiref.sync import async_to_sync, iscoroutinefunction
     from django.conf import settings
     from django.core.management.base import BaseCommand, CommandError, CommandParser
     from django.db import close_old_connections
     from django.utils.module_loading import autodiscover_modules
 
-__all__ = ["LeaderCommand", "coordinator", "scheduled", "start_schedules"]
+__all__ = ["LeaderCommand", "coordinator", "scheduled", "start_schedules", "with_schedules"]
 
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
 
-_lock = threading.Lock()
 _scheduled: list[Callable[[LeaderElector], Schedule]] = []
+_started: list[Schedule] = []
 
 
+@functools.cache
 def coordinator() -> Coordinator:
-    """This process's coordinator, opened at the first call. It does not wait for the nodes, so that your site starts without them.
+    """The project's coordinator, opened at the first call. It does not wait for the nodes, so that your site starts without them.
 
     ``settings.TENURE`` has the options of the command line by their names, such as ``{"CONNECT": "127.0.0.1:7101,…", "SECRET_FILE": "…"}``.
     The environment counts where it says nothing: ``TENURE_CONNECT``.
     """
-    with _lock:
-        # A worker that was forked opens its own.
-        return _coordinator_of(process_id())
-
-
-@functools.cache
-def _coordinator_of(process: int) -> Coordinator:
     return connect_as_configured({f"TENURE_{name}": str(value) for name, value in getattr(settings, "TENURE", {}).items()})
 
 
 class LeaderCommand(BaseCommand):
     """A management command of which one runs at a time, on all machines together. Write ``handle`` as usual.
 
-    A second call ends with status 75; with ``--wait S`` it waits for its turn first.
+    A second call ends with status 75; with ``--wait S`` it waits for its turn first, unless the command has a ``--wait`` of its own.
 
     Attributes:
         leader_name: the name that is led; by default ``command:`` and the name of the command.
@@ -64,12 +62,14 @@ class LeaderCommand(BaseCommand):
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         parser = super().create_parser(prog_name, subcommand, **kwargs)
-        parser.add_argument("--wait", type=float, default=0.0, metavar="S", help="Seconds to wait while another machine runs this command.")
+        with suppress(argparse.ArgumentError):
+            text = "Seconds to wait while another machine runs this command."
+            parser.add_argument("--wait", dest="tenure_wait", type=float, default=0.0, metavar="S", help=text)
         return parser
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         name = self.leader_name or f"command:{self.__module__.rpartition('.')[2]}"
-        wait = options.pop("wait", 0.0)
+        wait = options.pop("tenure_wait", 0.0)
         try:
             elector = LeaderElector(coordinator(), ElectionOptions(wait_time=wait, lease_time=self.lease_time, auto_extend=True))
             ended = elector.run_if_leader_result(name, functools.partial(super().execute, *args, **options))
@@ -92,15 +92,18 @@ def scheduled(
 ) -> Callable[[Callable[[datetime], object]], Callable[[datetime], object]]:
     """Run the function at its times, each time in one of all workers that called ``start_schedules``.
 
-    Write it in ``schedules.py`` of an application. The arguments are those of ``tenure.leader_scheduled``.
+    Write it in ``schedules.py`` of an application. It may be an ``async def``. The arguments are those of ``tenure.leader_scheduled``.
     """
 
     def register(function: Callable[[datetime], object]) -> Callable[[datetime], object]:
-        def run(due: datetime) -> None:
+        call = async_to_sync(function) if iscoroutinefunction(function) else function
+
+        def run(due: datetime) -> object:
             # A thread of Django's has to look after its connections itself.
             close_old_connections()
             try:
-                function(due)
+                # The schedule reports a result that shows that the function has not run, such as a generator.
+                return call(due)
             finally:
                 close_old_connections()
 
@@ -110,11 +113,58 @@ def scheduled(
     return register
 
 
-def start_schedules() -> list[Schedule]:
-    """Start what ``scheduled`` has marked, in ``schedules.py`` of each application. Call it once, in ``wsgi.py`` or ``asgi.py``."""
+def start_schedules() -> None:
+    """Start what ``scheduled`` has marked, in ``schedules.py`` of each application. Call it in ``wsgi.py``.
+
+    In the master process of gunicorn or uWSGI it starts nothing: each worker starts the schedules after the fork.
+    When a worker exits, it waits for the functions that run.
+    """
     autodiscover_modules("schedules")
+    in_each_worker(_start)
+
+
+def with_schedules(application: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+    """For ``asgi.py``: the same application, with a lifespan that starts the schedules and waits for their functions at its end.
+
+    uvicorn ends without Python's exit handlers, so ``start_schedules`` could not wait there.
+    """
+    autodiscover_modules("schedules")
+
+    async def serve(scope: dict[str, Any], receive: Callable[[], Awaitable[object]], send: Callable[[Any], Awaitable[None]]) -> None:
+        if scope["type"] != "lifespan":
+            if not _started:
+                # Daphne has no lifespan.
+                _start()
+            await application(scope, receive, send)
+            return
+        await receive()
+        try:
+            _start()
+        except Exception as error:
+            await send({"type": "lifespan.startup.failed", "message": str(error)})
+            raise
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+        await asyncio.to_thread(_stop)
+        await send({"type": "lifespan.shutdown.complete"})
+
+    return serve
+
+
+def _start() -> None:
+    if _started or not _scheduled:
+        return
     elector = LeaderElector(coordinator(), ElectionOptions(auto_extend=True))
-    started = [make(elector) for make in _scheduled]
-    for schedule in started:
+    _started.extend([make(elector) for make in _scheduled])
+    # Handlers of ``atexit`` come too late: by then a function could use no thread pool, and start no thread.
+    threading._register_atexit(_stop)  # type: ignore[attr-defined]
+    for schedule in _started:
         schedule.start()
-    return started
+
+
+def _stop() -> None:
+    # No schedule may begin a run while this waits for another one.
+    for schedule in _started:
+        schedule._stop_new_runs()
+    while _started:
+        _started.pop().close()

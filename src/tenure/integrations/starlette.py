@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
@@ -31,6 +32,9 @@ Work: TypeAlias = Callable[[], Awaitable[object]]
 # After work that raised.
 PAUSE_S: Final = 1.0
 READY_TIMEOUT_S: Final = 1.0
+
+# The lifespans that run in this process, each with its application. A mounted application has no way to the state of the outer one.
+_running: Final[dict[Leadership, Any]] = {}
 
 
 class Leadership:
@@ -79,6 +83,7 @@ def lifespan(
         url: where other workers reach this one, such as ``http://10.0.0.5:8000``, for ``leader(redirect=True)``. It is shown as the holder.
         options: by default a lease of 10 s: another worker goes on at most 10 s after this one was killed.
 
+    As the application's lifespan, it also calls the handlers of ``on_event``, as the default lifespan does.
     Use it inside a lifespan of your own as ``async with lifespan(…)(app): yield``.
     """
     chosen = options or ElectionOptions(lease_time=10.0)
@@ -87,19 +92,54 @@ def lifespan(
 
     @asynccontextmanager
     async def run(app: Any) -> AsyncIterator[None]:
+        router = getattr(app, "router", None)
+        handlers = router if _own_lifespan(router) is run else None
         coordinator = await aio.connect(nodes, wait=False) if isinstance(nodes, str) else await nodes()
         async with coordinator:
-            leadership = app.state.tenure = Leadership(coordinator)
+            leadership = Leadership(coordinator)
+            if hasattr(app, "state"):
+                app.state.tenure = leadership
+            await _call_all(getattr(handlers, "on_startup", ()))
+            _running[leadership] = app
             tasks = [asyncio.create_task(leadership.lead(name, each, chosen), name=f"tenure {name}") for name, each in work.items()]
             try:
                 yield
             finally:
+                del _running[leadership]
                 for task in tasks:
                     task.cancel()
                 if tasks:
                     await asyncio.wait(tasks)
+                await _call_all(getattr(handlers, "on_shutdown", ()))
 
     return run
+
+
+def _own_lifespan(router: Any) -> object:
+    """The lifespan that the application was made with. FastAPI merges it with one of its own, and with those of included routers."""
+    parts = [getattr(router, "lifespan_context", None)]
+    while parts:
+        part = parts.pop()
+        if part is not None and getattr(part, "__name__", None) == "merged_lifespan":
+            merged = inspect.getclosurevars(inspect.unwrap(part)).nonlocals
+            parts += [merged.get("nested_context"), merged.get("original_context")]
+        elif getattr(part, "__self__", None) is not router:
+            return part
+    return None
+
+
+async def _call_all(handlers: Iterable[Callable[[], object]]) -> None:
+    for handler in handlers:
+        if inspect.isawaitable(result := handler()):
+            await result
+
+
+def _leaderships(request: HTTPConnection) -> list[Leadership]:
+    """Those of the request's application and of the outermost one; if these have none, all of this process."""
+    if not _running:
+        raise UsageError("tenure's lifespan does not run", "give it to the outermost application: mounted ones run no lifespan")
+    own, outermost = request.scope.get("app"), request.scope.get("router")
+    return [each for each, app in _running.items() if app is own or getattr(app, "router", None) is outermost] or list(_running)
 
 
 def leader(name: str, *, redirect: bool = False) -> Callable[[HTTPConnection], Awaitable[AsyncLease]]:
@@ -119,17 +159,18 @@ def leader(name: str, *, redirect: bool = False) -> Callable[[HTTPConnection], A
     """
 
     async def guard(request: HTTPConnection) -> AsyncLease:
-        leadership: Leadership = request.app.state.tenure
-        latch = leadership.latches.get(name)
-        if latch is None:
+        leadership = next((each for each in _leaderships(request) if name in each.latches), None)
+        if leadership is None:
             raise UsageError(f"this application does not lead {name!r}", "name it in the lifespan's work")
-        if latch.lease is not None:
-            return latch.lease
+        if (lease := leadership.latches[name].lease) is not None:
+            return lease
         if redirect:
             url = await _leader_url(leadership.coordinator, name)
             if url is not None:
-                query = f"?{request.url.query}" if request.url.query else ""
-                raise HTTPException(307, headers={"Location": f"{url.rstrip('/')}{request.url.path}{query}"})
+                # As it came: an escaped slash or question mark must stay escaped.
+                path = (request.scope.get("raw_path") or b"").decode("latin-1") or request.url.path
+                query = f"?{request.scope['query_string'].decode('latin-1')}" if request.scope["query_string"] else ""
+                raise HTTPException(307, headers={"Location": f"{url.rstrip('/')}{path}{query}"})
         raise HTTPException(503, f"this process does not lead {name!r}", headers={"Retry-After": "1"})
 
     return guard
@@ -145,8 +186,7 @@ async def _leader_url(coordinator: AsyncCoordinator, name: str) -> str | None:
 
 async def healthz(request: HTTPConnection) -> Response:
     """An endpoint for liveness probes: 200 with the names that this worker leads. It asks no node, so their outage restarts no worker."""
-    leadership: Leadership = request.app.state.tenure
-    return JSONResponse({"leads": [name for name, latch in leadership.latches.items() if latch.is_leader]})
+    return JSONResponse({"leads": [name for each in _leaderships(request) for name, latch in each.latches.items() if latch.is_leader]})
 
 
 async def readyz(request: HTTPConnection) -> Response:
@@ -154,9 +194,10 @@ async def readyz(request: HTTPConnection) -> Response:
 
     Do not use it as the readiness of an application that can serve its users without a leader.
     """
-    leadership: Leadership = request.app.state.tenure
+    leaderships = _leaderships(request)
     try:
-        ready = (await leadership.coordinator.status(timeout=READY_TIMEOUT_S)).has_quorum
+        statuses = [await each.coordinator.status(timeout=READY_TIMEOUT_S) for each in leaderships]
     except CoordinationError as error:
         return JSONResponse({"ready": False, "reason": str(error)}, 503)
+    ready = all(status.has_quorum for status in statuses)
     return JSONResponse({"ready": ready}, 200 if ready else 503)

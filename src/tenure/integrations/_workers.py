@@ -1,0 +1,66 @@
+"""Finds the worker process of a web server that loads the application first and forks afterwards."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+
+def in_each_worker(start: Callable[[], object]) -> None:
+    """Call ``start`` now. In the master process of uWSGI or gunicorn, call it in each worker instead.
+
+    A thread of the master may hold a lock while the master forks. The worker would wait for that lock for ever.
+    """
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
+        _after_fork_of_uwsgi(uwsgi, start)
+    elif _caller("gunicorn.app.base", "wsgi") and not _caller("gunicorn.arbiter", "spawn_worker"):
+        _after_fork_of_gunicorn(start)
+    else:
+        start()
+
+
+def _after_fork_of_uwsgi(uwsgi: Any, start: Callable[[], object]) -> None:
+    earlier = None
+
+    def forked() -> None:
+        if earlier is not None:
+            earlier()
+        # Mules and spoolers have no number.
+        if uwsgi.worker_id() > 0:
+            start()
+
+    try:
+        # It replaces uWSGI's one hook when it is imported, which the application may do later.
+        from uwsgidecorators import postfork
+    except Exception:
+        # It is not installed, or there is no master process.
+        earlier = getattr(uwsgi, "post_fork_hook", None)
+        uwsgi.post_fork_hook = forked
+    else:
+        postfork(forked)
+
+
+def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
+    master = os.getpid()
+
+    def forked() -> None:
+        spawning = _caller("gunicorn.arbiter", "spawn_worker")
+        if spawning is None or os.getppid() != master:
+            return
+        # The worker has yet to change its user. The hook is set here because the master reads its settings again at each HUP.
+        config = spawning.f_locals["self"].cfg
+        earlier = config.post_worker_init
+        config.set("post_worker_init", lambda worker: (earlier(worker), start()))
+
+    os.register_at_fork(after_in_child=forked)
+
+
+def _caller(module: str, function: str) -> FrameType | None:
+    """The frame of that function, if it is among the callers. gunicorn does not say otherwise which of its processes this is."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((frame for frame in frames if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module), None)
