@@ -128,7 +128,7 @@ async def _lock(args: argparse.Namespace) -> int:
         lease = await until_signal(acquiring, signals)
         if lease is None:
             return await _refused(coordinator, args)
-        return await _run_and_release(lease, args, signals)
+        return await run_under_lease(lease, args, signals)
     finally:
         await coordinator.close()
 
@@ -210,7 +210,8 @@ async def run_guarded(command: GuardedCommand, lease: AsyncLease, args: argparse
         command.close()
 
 
-async def _run_and_release(lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+async def run_under_lease(lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+    """Run the command, then release the lease. Returns the exit status."""
     command = GuardedCommand()
     status = await run_guarded(command, lease, args, signals)
     # Release the lease only now, when nothing of the command runs any more.
