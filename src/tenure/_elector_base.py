@@ -66,8 +66,8 @@ class ElectorBase:
         self.options = options
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
-        # A test's own coordinator may have no clock.
-        clock = clock_of(self._coordinator) if isinstance(self._coordinator, Coordinator) else boot_clock
+        # A test's own coordinator may have no clock, and a mock passes ``isinstance``.
+        clock = clock_of(self._coordinator) if issubclass(type(self._coordinator), Coordinator) else boot_clock
         self._listeners = Listeners(checked(listeners, history, metrics), clock)
 
     @property

@@ -48,17 +48,6 @@ def _local(directory: Path) -> Iterator[Coordinators]:
 
 @contextlib.contextmanager
 def _embedded(directory: Path) -> Iterator[Coordinators]:
-    (port,) = free_ports(1)
-    address = f"127.0.0.1:{port}"
-    with (
-        tenure.join(address, single=True, data_dir=str(directory / "node"), durability="process") as node,
-        tenure.connect(address) as client,
-    ):
-        yield Coordinators("embedded", node, client, address)
-
-
-@contextlib.contextmanager
-def _embedded_three(directory: Path) -> Iterator[Coordinators]:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with contextlib.ExitStack() as stack:
         # A node is ready when there is a majority, so the three start at the same time.
@@ -66,7 +55,7 @@ def _embedded_three(directory: Path) -> Iterator[Coordinators]:
         nodes = [stack.enter_context(call.result(30.0)) for call in starting]
         leader = nodes[0].status().leader
         nodes.sort(key=lambda node: node.status().node_id != leader)
-        yield Coordinators("embedded-3", nodes[0], nodes[1], ",".join(addresses))
+        yield Coordinators("embedded", nodes[0], nodes[1], ",".join(addresses))
 
 
 def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
@@ -80,7 +69,7 @@ def _client(group: NodeGroup) -> Iterator[Coordinators]:
         yield Coordinators("client", one, other, group.endpoints)
 
 
-_MAKERS = {"local": _local, "embedded": _embedded, "embedded-3": _embedded_three}
+_MAKERS = {"local": _local, "embedded": _embedded}
 
 
 @pytest.fixture(scope="session", params=[*_MAKERS, "client"])
@@ -111,29 +100,24 @@ def aio(loop_thread: LoopThread) -> Asyncio:
 PLAIN: dict[str, type[Form]] = {"blocking": Blocking, "future": Futures, "thread": Threads}
 FORMS = ("blocking", "asyncio", "future", "thread")
 STRATEGIC_FORMS = ("strategic-blocking", "strategic-asyncio")
-GROUP_FORMS = tuple(f"group-{form}" for form in FORMS)
+# An embedded coordinator is the client with another connector. These files show that it works, each in one form.
+_ON_EMBEDDED = {"test_rules.py": "blocking", "test_leases.py": "asyncio", "test_revoke.py": "blocking", "test_watch.py": "asyncio"}
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def form(request: pytest.FixtureRequest, loop_thread: LoopThread) -> Form:
-    """A form by its name; ``group-`` or ``strategic-`` in front for its twin. Two forms are enough for what only the coordinator
-    decides."""
+    """A form by its name. Two forms are enough for what only the coordinator decides."""
     return made_form(request.param, loop_thread.loop)
 
 
 def made_form(which: str, loop: asyncio.AbstractEventLoop) -> Form:
     if which in STRATEGIC_FORMS:
         return StrategicBlocking() if which == "strategic-blocking" else StrategicAsyncio(loop)
-    group, kind = which.startswith("group-"), which.removeprefix("group-")
-    return Asyncio(loop, group=group) if kind == "asyncio" else PLAIN[kind](group=group)
+    return Asyncio(loop) if which == "asyncio" else PLAIN[which]()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out combinations that show nothing new.
-
-    A group elector is its single twin with other options: ``local`` is enough. Futures, threads and strategic electors reach one embedded
-    node in the same way as three. They have no ``leading`` of their own.
-    """
+    """Leave out combinations that show nothing new. Futures and threads have no ``leading`` of their own."""
     spared = [item for item in items if _is_spared(item)]
     if spared:
         config.hook.pytest_deselected(items=spared)
@@ -144,14 +128,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _is_spared(item: pytest.Item) -> bool:
     params = getattr(getattr(item, "callspec", None), "params", {})
     form, ways = str(params.get("form", "")), params.get("ways")
-    if item.path.name == "test_groups.py" or ways is None:
-        return False
-    detached = form.endswith(("future", "thread"))
-    if detached and "leading" in item.name:
+    if ways == "embedded" and _ON_EMBEDDED.get(item.path.name) != form:
         return True
-    if form.startswith("group-"):
-        return bool(ways != "local")
-    return bool(ways == "embedded" and (detached or form in STRATEGIC_FORMS))
+    return form in ("future", "thread") and "leading" in item.name
 
 
 @pytest.fixture

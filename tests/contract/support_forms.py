@@ -205,24 +205,16 @@ class FutureCall(Call):
 class Form(ABC):
     """The verbs of a coordinator and the electors of one form, as blocking calls.
 
-    Args:
-        group: use group electors, by default of one leader, so that every rule of a single elector holds for them.
-
     Attributes:
         queues: whether a waiting caller is in the raft leader's queue.
     """
 
     name: str
     queues = True
-    single: Any
-    many: Any
-
-    def __init__(self, *, group: bool = False) -> None:
-        self.group = group
+    kind: Any
 
     def elector(self, coordinator: Any, *, listeners: Iterable[Any] = (), **options: Any) -> Any:
-        kind = self.many if self.group else self.single
-        return kind(coordinator, ElectionOptions(**options), listeners=listeners)
+        return self.kind(coordinator, ElectionOptions(**options), listeners=listeners)
 
     def method(self, coordinator: Any, result: bool, **options: Any) -> Any:
         elector = self.elector(coordinator, **options)
@@ -272,8 +264,7 @@ class Form(ABC):
 
 class Blocking(Form):
     name = "blocking"
-    single: Any = tenure.LeaderElector
-    many: Any = tenure.LeaderGroupElector
+    kind: Any = tenure.LeaderElector
 
     def verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
         return getattr(coordinator, verb)(*args, **kwargs)
@@ -307,8 +298,7 @@ class Blocking(Form):
 
 class Futures(Blocking):
     name = "future"
-    single = tenure.FutureLeaderElector
-    many = tenure.FutureLeaderGroupElector
+    kind = tenure.FutureLeaderElector
 
     def start(self, coordinator: Any, name: str, work: Work, *, result: bool = False, **options: Any) -> Call:
         return FutureCall(self.method(coordinator, result, **options)(name, work.run_future))
@@ -316,8 +306,7 @@ class Futures(Blocking):
 
 class Threads(Blocking):
     name = "thread"
-    single = tenure.ThreadLeaderElector
-    many = tenure.ThreadLeaderGroupElector
+    kind = tenure.ThreadLeaderElector
 
     def start(self, coordinator: Any, name: str, work: Work, *, result: bool = False, **options: Any) -> Call:
         elector = self.elector(coordinator, **options)
@@ -344,11 +333,9 @@ class LoopThread:
 
 class Asyncio(Form):
     name = "asyncio"
-    single = tenure.AsyncLeaderElector
-    many = tenure.AsyncLeaderGroupElector
+    kind = tenure.AsyncLeaderElector
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, *, group: bool = False) -> None:
-        super().__init__(group=group)
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:

@@ -20,14 +20,14 @@ class _Strategic(Form):
 
     def elector(self, coordinator: Any, *, listeners: Iterable[Any] = (), **options: Any) -> Any:
         named = ElectionOptions(**{"node_id": f"candidate-{next(_candidates)}", **options})
-        return self.single(
+        return self.kind(
             coordinator, named, strategy=tenure.FifoStrategy(), claim_timeout=0, listeners=listeners
         )
 
 
 class StrategicBlocking(_Strategic, Blocking):
-    single = tenure.StrategicLeaderElector
+    kind = tenure.StrategicLeaderElector
 
 
 class StrategicAsyncio(_Strategic, Asyncio):
-    single = tenure.AsyncStrategicLeaderElector
+    kind = tenure.AsyncStrategicLeaderElector

@@ -12,8 +12,8 @@ from tests.contract.support_forms import Asyncio, Form, Work, lost
 from tests.support import eventually
 
 # The first can cancel their actions, the others can only wait for them. Nobody can cancel a blocking call from outside.
-CANCELLABLE = ("asyncio", "future", "group-asyncio", "group-future", "strategic-asyncio")
-UNSTOPPABLE = ("thread", "group-thread")
+CANCELLABLE = ("asyncio", "future", "strategic-asyncio")
+UNSTOPPABLE = ("thread",)
 told_to_end = pytest.mark.parametrize("form", CANCELLABLE, indirect=True)
 given_up = pytest.mark.parametrize("form", [*CANCELLABLE, *UNSTOPPABLE], indirect=True)
 

@@ -13,8 +13,6 @@ from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Call, Form, Work
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("form", ["group-blocking", "group-asyncio"], indirect=True)
-
 
 def started(form: Form, way: Any, name: str, **options: Any) -> tuple[Call, Work]:
     work = Work()

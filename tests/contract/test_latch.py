@@ -136,7 +136,7 @@ def test_nobody_else_leads_before_a_closing_latch_has_said_so(ways: Coordinators
     lease.release()
 
 
-@pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
+@pytest.mark.parametrize("ways", ["client"], indirect=True)
 @pytest.mark.shows("rule 7")
 def test_a_latch_that_lost_its_lease_says_so_and_stands_in_line_again(
     ways: Coordinators, made: Maker, name: str

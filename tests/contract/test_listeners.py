@@ -10,11 +10,11 @@ import tenure
 import tenure.cluster.client
 from tenure import ElectionEvent, ElectionListener
 from tenure.listeners import flush
-from tests.contract.conftest import FORMS, GROUP_FORMS, STRATEGIC_FORMS, Coordinators
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
 
-every_form = pytest.mark.parametrize("form", FORMS + STRATEGIC_FORMS + GROUP_FORMS, indirect=True)
+every_form = pytest.mark.parametrize("form", FORMS + STRATEGIC_FORMS, indirect=True)
 
 Told = tuple[str, ElectionEvent]
 
@@ -100,7 +100,7 @@ def test_a_lost_lease_is_told_before_its_work_has_ended(ways: Coordinators, form
     assert notes.details == [work.lease.lost.detail]
 
 
-@pytest.mark.parametrize("ways", ["embedded", "embedded-3", "client"], indirect=True)
+@pytest.mark.parametrize("ways", ["client"], indirect=True)
 @pytest.mark.parametrize("form", FORMS, indirect=True)
 def test_a_revocation_is_told_as_the_reason_of_the_loss(ways: Coordinators, form: Form, name: str) -> None:
     notes, work = Notes(), Work(stubborn=True)

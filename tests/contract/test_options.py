@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tenure import Elected
-from tests.contract.conftest import FORMS, GROUP_FORMS, STRATEGIC_FORMS, Coordinators, made_form
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators, made_form
 from tests.contract.support_forms import Form, LoopThread, Work
 
-EVERY_FORM = [*FORMS, *GROUP_FORMS, *STRATEGIC_FORMS]
+EVERY_FORM = [*FORMS, *STRATEGIC_FORMS]
 
 
 @pytest.mark.parametrize("form", EVERY_FORM, indirect=True)

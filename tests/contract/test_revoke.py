@@ -15,7 +15,7 @@ from tests.contract.conftest import FORMS, Coordinators
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("ways", ["embedded", "embedded-3", "client"], indirect=True)
+pytestmark = pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
 
 
 @pytest.fixture

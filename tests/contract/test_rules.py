@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from tenure import ActionFailed, Elected, LeaseLost, LeaseLostError, LossReason, NotLeaderError, Skipped
-from tests.contract.conftest import FORMS, GROUP_FORMS, STRATEGIC_FORMS, Coordinators
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("form", [*FORMS, *GROUP_FORMS, *STRATEGIC_FORMS], indirect=True)
+pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
 
 
 class Broken(Exception):

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tests.contract.conftest import FORMS, GROUP_FORMS, STRATEGIC_FORMS
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import PATIENCE_S, Call, Form, Work
 from tests.contract.support_leaks import Count, batches
 from tests.support import eventually
@@ -24,7 +24,7 @@ from tests.tenure.test_interrupts import interrupted_at
 # A blocking run takes at least this many instructions of ours.
 INSTRUCTIONS = 150
 
-pytestmark = pytest.mark.parametrize("form", [*FORMS, *GROUP_FORMS, *STRATEGIC_FORMS], indirect=True)
+pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
 
 
 class Broken(Exception):

@@ -92,7 +92,7 @@ def test_the_end_of_a_lease_has_its_name(ways: Coordinators, form: Form, name: s
     ]
 
 
-@pytest.mark.parametrize("ways", ["embedded", "embedded-3", "client"], indirect=True)
+@pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
 def test_revocations_say_whether_by_force(ways: Coordinators, form: Form, name: str) -> None:
     watch = form.verb(ways.one, "watch", name)
     with tenure.cluster.client.connect(ways.endpoints, role="admin") as operator:

@@ -27,10 +27,6 @@ def in_body(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> 
         return None if lease is None else action()
 
 
-def in_group(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    return tenure.LeaderGroupElector(coordinator, **to).run_if_leader("job", action)
-
-
 def in_tasks(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
     async def work() -> Any:
         return action()
@@ -63,5 +59,5 @@ def in_thread(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -
         return elector.run_if_leader("job", action).result(10)
 
 
-FORMS = [blocking, in_body, in_group, in_tasks, in_async_body, as_future, in_thread]
+FORMS = [blocking, in_body, in_tasks, in_async_body, as_future, in_thread]
 Form = Callable[[Any, dict[str, Any], Callable[[], Any]], Any]

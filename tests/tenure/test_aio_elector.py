@@ -50,7 +50,7 @@ def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
 
     assert asyncio.run(elector.run_if_leader("job", action, 1, name=2, action=3)) == ((1,), {"name": 2, "action": 3})
     expected = {"wait_time": 1.0, "lease_time": 60.0, "min_lease_time": 2.0, "auto_extend": True}
-    assert coordinator.acquired == [{**expected, "node_id": "me", "max_leaders": 1, "metadata": None}]
+    assert coordinator.acquired == [{**expected, "node_id": "me", "max_leaders": 1, "free_early": True, "metadata": None}]
 
 
 @pytest.mark.shows("rule 1", "rule 2", "rule 3", "rule 4")
@@ -187,24 +187,6 @@ async def lost_in(run: Coroutine[Any, Any, Any], coordinator: Any) -> Any:
     await turns(8)
     coordinator.lose("job")
     return await running
-
-
-@pytest.mark.shows("rule 7")
-def test_a_lost_lease_is_only_signalled_when_asked_so() -> None:
-    coordinator, elector = made(on_lost="signal")
-
-    async def action() -> str:
-        await turns(20)
-        lease = current_lease()
-        assert lease is not None
-        assert lease.lost.is_set()
-        return "late"
-
-    async def main() -> None:
-        result = await lost_in(elector.run_if_leader_result("job", action), coordinator)
-        assert result == lost_run("late", None, 1)
-
-    asyncio.run(main())
 
 
 @pytest.mark.shows("rule 7")

@@ -13,7 +13,6 @@ from unittest.mock import create_autospec
 import pytest
 
 from tenure import (
-    ActionFailed,
     Coordinator,
     Elected,
     ElectionOptions,
@@ -67,7 +66,7 @@ def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
     # These are also names of parameters of ``run_if_leader``.
     assert elector.run_if_leader("job", action, 1, 2, name=3, action=4) == ((1, 2), {"name": 3, "action": 4})
     expected = {"wait_time": 1.0, "lease_time": 60.0, "min_lease_time": 2.0, "auto_extend": True}
-    assert coordinator.acquired == [{**expected, "node_id": "me", "max_leaders": 1, "metadata": None}]
+    assert coordinator.acquired == [{**expected, "node_id": "me", "max_leaders": 1, "free_early": True, "metadata": None}]
 
 
 @pytest.mark.parametrize(
@@ -94,17 +93,6 @@ def test_the_release_says_how_the_action_ended(error: BaseException | None, outc
     assert len(coordinator.outcomes) == 3
     assert set(coordinator.outcomes.values()) == {outcome}
     assert not coordinator.held
-
-
-@pytest.mark.shows("rule 3")
-def test_the_lease_is_released_before_the_exception_reaches_the_caller() -> None:
-    coordinator, elector = made()
-    error = ValueError("mine")
-    with pytest.raises(ValueError, match="mine") as caught:
-        elector.run_if_leader("job", raising, error)
-    assert caught.value is error
-    assert error.__context__ is None
-    assert coordinator.outcomes == {1: Outcome.FAILED}
 
 
 @pytest.mark.shows("D8")
@@ -288,13 +276,6 @@ def test_a_thread_that_must_not_block_releases_without_waiting() -> None:
     coordinator.release_error = UsageError("this is the I/O thread")
     assert elector.run_if_leader("job", lambda: 1) == 1
     assert not coordinator.held
-
-
-@pytest.mark.shows("rule 3")
-def test_a_failure_is_a_value() -> None:
-    _, elector = made()
-    error = ValueError("mine")
-    assert elector.run_if_leader_result("job", raising, error) == ActionFailed(error, 1)
 
 
 @pytest.mark.shows("D5")

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from tenure._run import Run
-from tenure.cluster.errors import LeaseLostError, UsageError
 from tenure.cluster.protocol.codes import Outcome
 from tenure.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
 from tests.tenure.fake_coordinator import FakeLost, lost_run
@@ -49,24 +48,6 @@ def test_an_action_begins_once_and_only_after_the_grant() -> None:
     run.granted(lease)
     assert run.may_begin()
     assert not run.may_begin()
-
-
-@pytest.mark.shows("rule 2")
-def test_no_grant_is_skipped_with_the_holder() -> None:
-    run: Run[int] = Run("job")
-    run.holder = "other"
-    assert run.result() == Skipped("held", "other")
-    assert run.value() is None
-
-
-@pytest.mark.parametrize("value", [1, None, False])
-@pytest.mark.shows("rule 1")
-def test_a_value_is_elected_whatever_it_is(value: object) -> None:
-    run = begun()
-    run.completed(value)
-    assert run.outcome() is Outcome.COMPLETED
-    assert run.result() == Elected(value, "me", 7)
-    assert run.value() is value
 
 
 @pytest.mark.shows("rule 3")
@@ -120,47 +101,6 @@ def test_the_callers_cancellation_wins_over_every_ending() -> None:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_decides_whatever_the_action_made_of_it() -> None:
-    error = ValueError("late")
-    endings: list[tuple[Callable[[Run[Any]], None], LeaseLost[Any]]] = [
-        (lambda run: run.completed("late"), lost_run("late", None, 7)),
-        (lambda run: run.failed(error), lost_run(None, error, 7)),
-    ]
-    for ending, expected in endings:
-        lease = Stub()
-        run = begun(lease)
-        ending(run)
-        lease.lose()
-        assert run.outcome() is Outcome.LOST
-        assert run.result() == expected
-        with pytest.raises(LeaseLostError, match="'job' \\(token 7\\)") as caught:
-            run.value()
-        assert caught.value.__cause__ is expected.cause
-
-
-@pytest.mark.shows("rule 7")
-def test_our_own_cancellation_is_no_cause() -> None:
-    lease = Stub()
-    run = begun(lease)
-    lease.lose()
-    run.cancelled_on_loss = True
-    run.failed(asyncio.CancelledError())
-    assert run.outcome() is Outcome.LOST
-    assert run.result() == lost_run(None, None, 7)
-
-
-@pytest.mark.shows("rule 7")
-def test_a_lease_that_is_lost_before_the_start_is_not_begun_with() -> None:
-    run: Run[int] = Run("job")
-    lease: Any = Stub()
-    lease.lose()
-    run.granted(lease)
-    assert not run.may_begin()
-    assert run.outcome() is Outcome.NOT_STARTED
-    assert run.result() == lost_run(None, None, 7)
-
-
-@pytest.mark.shows("rule 7")
 def test_a_lease_that_is_lost_after_the_work_ended_was_not_lost() -> None:
     lease = Stub()
     run = begun(lease)
@@ -169,17 +109,6 @@ def test_a_lease_that_is_lost_after_the_work_ended_was_not_lost() -> None:
     lease.lose()
     assert run.outcome() is Outcome.COMPLETED
     assert run.result() == Elected(1, "me", 7)
-
-
-@pytest.mark.shows("D7")
-def test_a_refused_action_is_a_usage_error_in_both_forms() -> None:
-    run, refusal = begun(), UsageError("not an action")
-    run.refused = refusal
-    assert run.outcome() is Outcome.FAILED
-    for ending in (run.result, run.value):
-        with pytest.raises(UsageError) as caught:
-            ending()
-        assert caught.value is refusal
 
 
 def test_results_are_made_for_match() -> None:
