@@ -10,7 +10,8 @@ import sys
 from typing import cast
 
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.env import RealEnv
+from tenure.core.runtime.env import new_loop
 
 
 class Echo(asyncio.Protocol):

@@ -25,6 +25,7 @@ from bench.group import greet, read_frame, running_echo, running_group
 from bench.peers.users import in_threads
 from bench.report import columns
 from tenure.cluster.client import IoThread
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.processes import SWITCH
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -75,7 +76,7 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
             lease = coordinator.acquire(f"job-{caller}")
             return lease is not None and lease.release()
 
-        io = IoThread()
+        io = IoThread("tenure-io", RealEnv)
 
         def two_hand_overs(caller: int) -> int:
             """No lease: to an event loop on another thread and back, as each operation goes."""

@@ -1,7 +1,6 @@
 from collections.abc import Callable
 from typing import Any, final
 
-def read_boot_clock() -> float: ...
 def open_process(process: int) -> int: ...
 @final
 class SharedSocket:

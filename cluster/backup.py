@@ -16,8 +16,9 @@ from tenure.cluster._table import LeaseTable, join_large
 from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
-from tenure.cluster.protocol.limits import FORMAT_LEVEL, LEASE_MAX_MS
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
+from tenure.core.limits import LEASE_MAX_MS
 
 MAGIC: Final = b"TENUREB\n"
 VERSION: Final = 1

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
 from tenure.cluster.client.arguments import Seconds, flag, limit_s
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.connect import open_client
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.results import report_blocked_loop
@@ -159,7 +159,7 @@ def join(
     )
     patience_s = limit_s(ready_timeout, "ready_timeout")
     report_blocked_loop()
-    io = IoThread("tenure-node")
+    io = IoThread("tenure-node", RealEnv)
     node: Node | None = None
 
     def fatal(why: str) -> None:
@@ -172,7 +172,7 @@ def join(
         if patience_s:
             io.run(node.ready(patience_s))
         connector = NodeConnector(node, config)
-        client = Client(connector, node_id=node_id, io=io, at_close=node.leave)
+        client = RaftBackend(connector, node_id=node_id, io=io, at_close=node.leave)
         client.let_others_watch(node.server.table.cluster_id, node.net.boot_key)
         return Coordinator(client, functools.partial(open_client, connector.sockets, node_id=node_id), node_id)
     except BaseException:
@@ -315,10 +315,10 @@ def local(*, node_id: str | None = None) -> Coordinator:
 
     Leases work as in a raft group. Each call makes a separate one.
     """
-    io = IoThread("tenure-local")
+    io = IoThread("tenure-local", RealEnv)
     try:
         node = io.run(_start_local(io.env))
-        client = Client(LocalConnector(node), node_id=node_id, io=io, at_close=node.close)
+        client = RaftBackend(LocalConnector(node), store="local", node_id=node_id, io=io, at_close=node.close)
         client.end_when_forgotten()
         return Coordinator(client)
     except BaseException:

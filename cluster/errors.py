@@ -1,4 +1,4 @@
-"""The errors that callers see. ``tenure.cluster.client.replies`` makes most of them from the nodes' replies."""
+"""The errors that callers see."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class CoordinationError(Exception):
     applied: Applied = "no"
     retryable: bool = False
     # True if the raft group replied: then it is no outage, whatever the type.
-    _answered: bool = False
+    answered: bool = False
 
     def __init__(self, detail: str, hint: str = "", *, applied: Applied | None = None, retryable: bool | None = None) -> None:
         self.detail = detail
@@ -116,3 +116,65 @@ class ProtocolError(CoordinationError):
 
 class AuthenticationError(CoordinationError):
     """The other side does not know the shared secret, or is not who it claims to be."""
+
+
+def closed_error(about: str) -> UsageError:
+    """Return the error for a call to a closed coordinator. ``about``: the verb."""
+    return UsageError(f"{about}: this coordinator is closed", "open another one")
+
+
+def closing_error(about: str, *, applied_unknown: bool = False) -> CoordinationError:
+    """Return the error for a call that was under way when its coordinator closed."""
+    if applied_unknown:
+        return Indeterminate(
+            f"{about}: the coordinator was closed before an answer came",
+            "the lease, if any, runs out by itself",
+            retryable=False,
+        )
+    return Unavailable(f"{about}: the coordinator is being closed", "it did not happen", retryable=False)
+
+
+_LOST = {
+    LossReason.EXPIRED: "its time passed, and nothing was renewing it",
+    LossReason.UNREACHABLE: "its time passed, and no renewal reached the raft leader",
+    LossReason.PAUSED: "its time passed while this process stood still",
+    LossReason.SESSION_ENDED: "its session ended before a renewal arrived",
+    LossReason.NOT_HELD: "the raft group does not know it any more",
+    LossReason.REVOKED: "an operator revoked it",
+    LossReason.CLOSING: "the coordinator is being closed",
+    LossReason.CLUSTER_CHANGED: "the nodes serve another cluster now",
+    LossReason.PROCESS_FORKED: "this process was forked from its holder",
+    LossReason.RELEASED: "it was released",
+    LossReason.EXPORTED: "it was handed over, and another may have resumed it",
+}
+
+
+def lost_error(name: str, token: int, reason: LossReason, known: str) -> LeaseLostError:
+    """Return the error for a lease that is over. ``known``: see ``LostEvent.detail``."""
+    return LeaseLostError(
+        f"the lease on {name!r} (token {token}) is over: {_LOST[reason]}{known and f' ({known})'}",
+        "stop the work that it protects; another may hold the name",
+        reason=reason,
+    )
+
+
+def fenced_error(about: str, bound: str, name: str, token: int) -> FencedError:
+    """The error for a write that a fence refused.
+
+    Args:
+        about: the verb and the key.
+        bound: the name that the record is bound to, or empty.
+        name, token: of the writer's lease, or empty and 0.
+    """
+    if bound and bound != name:
+        writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
+        return FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
+    return FencedError(
+        f"{about}: token {token} is not a live one of {name!r}", "stop this work: its lease is over, and another may hold the name"
+    )
+
+
+def version_error(about: str, expected: int, found: int) -> VersionConflictError:
+    wanted = f"version {expected} was expected" if expected else "it was expected not to exist"
+    is_now = f"it has version {found}" if found else "it does not exist"
+    return VersionConflictError(f"{about}: {wanted}, and {is_now}", "read it, and decide again")

@@ -17,7 +17,7 @@ from typing import Final
 
 from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
 from tenure.cluster.client.arguments import Seconds, limit_s
-from tenure.cluster.client.client import TIMEOUT_S, Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.results import report_blocked_loop
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
@@ -26,10 +26,12 @@ from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.env import process_id
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.storage import Durability
+from tenure.core.backend import TIMEOUT_S
+from tenure.core.runtime.env import process_id
 
 logger = logging.getLogger(__name__)
 
@@ -267,8 +269,8 @@ def join_or_connect(
     return Coordinator(take_part(patience_s), functools.partial(take_part, 0.0), node_id)
 
 
-def _take_part(config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float) -> Client:
-    io = IoThread("tenure-node")
+def _take_part(config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float) -> RaftBackend:
+    io = IoThread("tenure-node", RealEnv)
 
     async def take() -> SharedNode:
         return SharedNode(io.env, config, socket)
@@ -276,7 +278,7 @@ def _take_part(config: NodeConfig, socket: Address, timeout: Seconds, node_id: s
     try:
         seat = io.run(IoService(io, take, _end).begin())
         io.run(seat.settle())
-        client = Client(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close)
+        client = RaftBackend(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close)
         client.let_others_watch()
         io.env.call_from_thread(seat.register_with, client.witness)
         with contextlib.ExitStack() as undo:

@@ -10,13 +10,15 @@ from zlib import crc32
 
 from tenure.cluster.protocol import codes, limits
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS, ID_BYTES, LOGGED, UINT_MAX, Field
+from tenure.core import limits as argument_limits
+from tenure.core.values import Outcome
 
 INT_MAX = (1 << 31) - 1
 ENUMS: dict[type[IntEnum], str] = {
     codes.Op: "",
     codes.Status: "",
     codes.Limit: "LIMIT_",
-    codes.Outcome: "OUTCOME_",
+    Outcome: "OUTCOME_",
     codes.Event: "EVENT_",
     codes.RowFlag: "FLAG_",
 }
@@ -26,7 +28,8 @@ TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "names": "NameList
 def constants() -> Iterator[str]:
     """All codes, and the limits that occur in the sources. An enumerator of C holds an int, so larger limits become macros."""
     words = {word for source in Path(__file__).parent.rglob("*.p?[xdi]") for word in re.findall(r"\w+", source.read_text("utf-8"))}
-    numbers = {name: value for name, value in vars(limits).items() if name in words and isinstance(value, int)}
+    known = vars(argument_limits) | vars(limits)
+    numbers = {name: value for name, value in known.items() if name in words and isinstance(value, int)}
     large = [name for name, value in numbers.items() if value > INT_MAX]
     yield "cdef enum:"
     yield f"    ID_BYTES = {ID_BYTES}"

@@ -103,7 +103,7 @@ def test_imports_go_down_only() -> None:
         f"{found.file}:{found.line} imports {found.module}"
         for name in files("cluster")
         for found in imports(name)
-        if found.module.split(".")[0] in ("tenure", "tests", "bench") and not found.module.startswith("tenure.cluster")
+        if found.module.split(".")[0] in ("tenure", "tests", "bench") and not found.module.startswith(("tenure.cluster", "tenure.core"))
     ]
     upward += [
         f"{name} imports {module}"

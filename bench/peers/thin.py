@@ -20,7 +20,8 @@ from typing import Any, Protocol
 from bench.build import compiled
 from bench.group import greet
 from tenure.cluster.protocol.codec import frame, pack
-from tenure.cluster.protocol.codes import Op, Outcome
+from tenure.cluster.protocol.codes import Op
+from tenure.core.values import Outcome
 
 LEASE_MS = 60_000
 WARM_UP_S = 0.4

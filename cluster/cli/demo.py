@@ -14,7 +14,7 @@ from tenure.cluster.cli.options import JSON, LOG_FORMAT, Option, Parser, count, 
 from tenure.cluster.cli.output import emit_json
 from tenure.cluster.cli.run_log import Run, judge
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 
 T = TypeVar("T")
 

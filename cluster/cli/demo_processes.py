@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tenure.cluster.cli.child_process import COMMAND_LINE, ChildProcess, free_ports
 from tenure.cluster.cli.run_log import Run, read_runs
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 
 
 class DemoProcess(ChildProcess):

@@ -21,9 +21,9 @@ from tenure.cluster.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, c
 from tenure.cluster.cli.options import CLIENT, Option, Parser, count, open_coordinator_async, seconds
 from tenure.cluster.cli.output import printable
 from tenure.cluster.errors import CoordinationError, LeaseLostError, UsageError
-from tenure.cluster.platform.env import boot_clock
-from tenure.cluster.protocol.codes import Outcome
-from tenure.cluster.protocol.limits import LEASE_MAX_MS, LEASE_MIN_MS, WAIT_MAX_S
+from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, WAIT_MAX_S
+from tenure.core.runtime.env import boot_clock
+from tenure.core.values import Outcome
 
 if TYPE_CHECKING:
     from tenure.cluster.client import AsyncCoordinator, AsyncLease
@@ -111,7 +111,7 @@ def unfit(command: list[str] | None, called: str) -> int:
 
 
 async def _lock(args: argparse.Namespace) -> int:
-    from tenure.cluster.client.values import WORKER_VERSION
+    from tenure.core.values import WORKER_VERSION
 
     signals = listen()
     coordinator = await until_signal(open_coordinator_async(args), signals)

@@ -46,9 +46,9 @@ def _declare_change(parser: Parser) -> None:
 
 
 def _change(args: argparse.Namespace, *, add: bool) -> int:
-    from tenure.cluster.client import arguments
+    from tenure.cluster.client import operations
 
-    arguments.member(args.node)
+    operations.member(args.node)
     with open_coordinator(args, admin=True) as coordinator:
         (coordinator.members.add if add else coordinator.members.remove)(args.node, timeout=args.timeout)
         return _show(args, coordinator, f"{args.node} was {'added' if add else 'removed'}")

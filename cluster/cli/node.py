@@ -107,9 +107,9 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
 
 
 def execute(args: argparse.Namespace) -> int:
-    from tenure.cluster.platform.env import new_loop
     from tenure.cluster.platform.sockets import allow_descriptors
     from tenure.cluster.protocol.limits import CONNECTIONS_MAX, UNAUTHENTICATED_MAX
+    from tenure.core.runtime.env import new_loop
 
     config = read_config(args)
     allow_descriptors(CONNECTIONS_MAX + UNAUTHENTICATED_MAX + OWN_DESCRIPTORS)

@@ -67,7 +67,8 @@ def directory_of(args: argparse.Namespace, me: str) -> str:
 @contextmanager
 def disk_env() -> Iterator[RealEnv]:
     """Provide an env for work on files."""
-    from tenure.cluster.platform.env import RealEnv, new_loop
+    from tenure.cluster.platform.env import RealEnv
+    from tenure.core.runtime.env import new_loop
 
     loop = new_loop()
     env = RealEnv(loop)

@@ -25,10 +25,10 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    from tenure.cluster.client import arguments
+    from tenure.cluster.client import operations
 
     if args.node is not None:
-        arguments.member(args.node)
+        operations.member(args.node)
     with open_coordinator(args, admin=True) as coordinator:
         coordinator.transfer_leadership(args.node)
         # The new raft leader answers this.

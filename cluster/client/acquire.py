@@ -22,7 +22,7 @@ from tenure.cluster.client.replies import Grant, Reply
 from tenure.cluster.client.request import Request, RequestState
 from tenure.cluster.client.results import TaskWaiter
 from tenure.cluster.client.watch_events import previous_lease
-from tenure.cluster.errors import CoordinationError, LossReason
+from tenure.cluster.errors import CoordinationError, LossReason, closing_error
 from tenure.cluster.protocol.codes import Op, Status
 
 # A grant counts from the last frame that the raft leader had read, maybe a ping of a second ago. If that cost more than this share of the
@@ -75,7 +75,7 @@ class AcquireRequest(Request):
             return
         dispatcher = self._dispatcher
         if dispatcher.closing:
-            self.fail(replies.closing(self.about))
+            self.fail(closing_error(self.about))
             return
         self._set_limit()
         dispatcher.open_calls[self] = None
@@ -204,7 +204,7 @@ class AcquireRequest(Request):
         return self._orphan(unknown)
 
     def on_stopped(self) -> None:
-        self.fail(replies.closing(self.about, applied_unknown=self.unknown))
+        self.fail(closing_error(self.about, applied_unknown=self.unknown))
 
     # Endings.
 
@@ -248,7 +248,7 @@ class AcquireRequest(Request):
 
     def close(self) -> None:
         """The client closes: the caller gets an error, and nothing is left behind."""
-        error = replies.closing(self.about, applied_unknown=self.unknown or self.state is RequestState.SENT)
+        error = closing_error(self.about, applied_unknown=self.unknown or self.state is RequestState.SENT)
         waiter = self.waiter
         self.give_up()
         if waiter is not None:

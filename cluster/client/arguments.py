@@ -5,20 +5,20 @@ from __future__ import annotations
 import functools
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
-from tenure.cluster._wire import is_valid_name
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.address import Address
-from tenure.cluster.protocol.limits import (
+from tenure.cluster.protocol.limits import METADATA_DEPTH_MAX
+from tenure.core.limits import (
     ACQUIRE_ALL_MAX_NAMES,
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,
-    METADATA_DEPTH_MAX,
     METADATA_MAX_BYTES,
+    NAME_MAX_BYTES,
     NODE_ID_MAX_BYTES,
     RECORD_VALUE_MAX_BYTES,
     TOKEN_MAX,
@@ -28,6 +28,7 @@ from tenure.cluster.protocol.limits import (
 
 Seconds = float | timedelta
 
+_is_valid_name: Final = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,%d}" % (NAME_MAX_BYTES - 1)).fullmatch
 _NAME_RULE: Final = "use 1 to 255 characters of A-Z a-z 0-9 _ - : . / and begin with a letter or digit"
 
 WAIT_MAX_MS: Final = WAIT_MAX_S * 1000
@@ -55,16 +56,9 @@ def name(value: object, field: str = "name") -> bytes:
     if not isinstance(value, str):
         raise UsageError(f"{field} must be a str, not {type(value).__name__}", _NAME_RULE)
     encoded = value.encode("utf-8", "replace")
-    if not is_valid_name(encoded):
+    if not _is_valid_name(encoded):
         raise UsageError(f"{field} {_short(value)} is not a valid name", _NAME_RULE)
     return encoded
-
-
-def member(value: object) -> str:
-    """A node's id: its advertised address in canonical form."""
-    if not isinstance(value, str):
-        raise UsageError(f"a node is named by its address, a str, not {type(value).__name__}", "give host:port")
-    return str(Address.parse(value, what="node"))
 
 
 def names(values: Iterable[str]) -> tuple[bytes, ...]:
@@ -82,7 +76,7 @@ def prefix(value: object) -> bytes:
     if not isinstance(value, str):
         raise UsageError(f"prefix must be a str, not {type(value).__name__}", "an empty prefix means every name")
     encoded = value.encode("utf-8", "replace")
-    if encoded and not is_valid_name(encoded):
+    if encoded and not _is_valid_name(encoded):
         raise UsageError(f"prefix {_short(value)} is the beginning of no name", _NAME_RULE)
     return encoded
 

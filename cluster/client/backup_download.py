@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tenure.cluster.client import replies
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.coordinator import Coordinator
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.replies import Reply
@@ -22,10 +23,10 @@ def fetch_backup(coordinator: Coordinator, *, any_node: bool, timeout_s: float) 
         UsageError: not the admin role.
         Unavailable, ProtocolError: nothing was changed.
     """
-    made, data = b"", bytearray()
+    backend, made, data = raft_of(coordinator), b"", bytearray()
     while True:
         next_piece = Operation("snapshot save", (int(Op.BACKUP), made, len(data)), _piece, anywhere=any_node)
-        backup_id, size, offset, piece = coordinator._client.ask(next_piece, timeout_s)
+        backup_id, size, offset, piece = backend.run(backend.request(next_piece, timeout_s))
         if backup_id != made or offset != len(data):
             # Another node answers, or this one has forgotten the backup. Start again.
             made, data = backup_id, bytearray()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, ParamSpec
 
 from tenure.cluster.client import arguments, replies
-from tenure.cluster.client.client import TIMEOUT_S, Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.connector import TcpConnector, parse_endpoints
 from tenure.cluster.client.coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.dispatcher import Dispatcher
@@ -21,9 +21,10 @@ from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform import logs
-from tenure.cluster.platform.env import check_threads
 from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op
+from tenure.core.backend import TIMEOUT_S
+from tenure.core.runtime.env import check_threads
 
 P = ParamSpec("P")
 
@@ -56,15 +57,15 @@ class ContactRequest(VerbRequest):
             self._dispatcher.withdraw(self)
 
 
-def open_client(connector: TcpConnector, **options: Any) -> Client:
-    """Open a client of nodes in other processes. ``options`` are those of ``Client``."""
-    client = Client(connector, **options)
+def open_client(connector: TcpConnector, **options: Any) -> RaftBackend:
+    """Open a client of nodes in other processes. ``options`` are those of ``RaftBackend``."""
+    client = RaftBackend(connector, **options)
     client.let_others_watch()
     client.end_when_forgotten()
     return client
 
 
-def _contact(client: Client, addresses: list[str]) -> None:
+def _contact(client: RaftBackend, addresses: list[str]) -> None:
     """Check that a node answers, then close the client. No thread is left, so the program may fork next."""
     try:
         client.run(ContactRequest(client.dispatcher, addresses, client.timeout_s))
@@ -115,7 +116,7 @@ def connect(
     connector = TcpConnector(addresses, secrets, timeout_s, None if tls is None else Credentials(tls))
     check_threads()
     if wait:
-        _contact(Client(connector, timeout=timeout_s, role=role), addresses)
+        _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses)
     if can_meet():
         # What this process starts before its first call must carry the mark, too.
         own_mark()

@@ -13,11 +13,11 @@ from typing import Any, Final, Protocol
 
 from tenure.cluster.client.replies import MalformedReplyError
 from tenure.cluster.client.request import Request
-from tenure.cluster.platform.env import is_closed_loop
 from tenure.cluster.platform.ports import Connection, Env, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import REPLY_MAX_BYTES
+from tenure.core.runtime.env import is_closed_loop
 
 SENT_LOG_STEP_S: Final = 0.001
 SENT_LOG_MAX: Final = 4096

@@ -1,25 +1,25 @@
-"""The verbs: what an application asks of the cluster, for threads and for tasks."""
+"""The verbs: what an application asks of its backend, for threads and for tasks."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from tenure.cluster.client import arguments, operations
-from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.client import CLOSE_LIMIT_S, Client, Clients, awaited
+from tenure.cluster.client import arguments
 from tenure.cluster.client.election.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
-from tenure.cluster.client.handover import ExportedLease, ResumeRequest
 from tenure.cluster.client.lease import AsyncLease, Lease
-from tenure.cluster.client.lease_history import HistoryListing, LeasePeriod
 from tenure.cluster.client.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.cluster.client.members import AsyncMembers, Members
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.schedules import AsyncSchedules, Schedules
-from tenure.cluster.client.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo
-from tenure.cluster.client.watch import AsyncWatch, Watch
+from tenure.cluster.client.watch import AsyncWatch, LeaseFeed, Watch
+from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
+from tenure.core.promises import Promises
+from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
+from tenure.core.verbs import Backends, VerbsBase, awaited, iterated
 
 Self = TypeVar("Self", bound="Coordinator")
+W = TypeVar("W", Watch, AsyncWatch)
 
 
 class Coordinator(CandidateVerbs):
@@ -32,13 +32,22 @@ class Coordinator(CandidateVerbs):
     raises ``UsageError`` there.
     """
 
-    def __init__(self, client: Client | None, open_client: Callable[[], Client] | None = None, node_id: str | None = None) -> None:
-        super().__init__(Clients(client, open_client, node_id))
+    def __init__(self, backend: Backend | None, open_backend: Callable[[], Backend] | None = None, node_id: str | None = None) -> None:
+        super().__init__(Backends(backend, open_backend, node_id))
 
     @property
     def closed(self) -> bool:
         """Whether ``close`` has begun. A closed coordinator accepts no new calls."""
-        return self._clients.closed
+        return self._backends.closed
+
+    @property
+    def promises(self) -> Promises:
+        """What holds on this coordinator's backend, and what it can do."""
+        return self._backend.promises
+
+    def monotonic(self) -> float:
+        """Seconds on the clock by which this coordinator counts its leases. From any thread, also after ``close``."""
+        return self._backends.clock()
 
     @property
     def aio(self) -> AsyncCoordinator:
@@ -53,12 +62,12 @@ class Coordinator(CandidateVerbs):
     @property
     def records(self) -> Records:
         """Small replicated values that check who writes them."""
-        return Records(self._clients)
+        return Records(self._backends)
 
     @property
     def schedules(self) -> Schedules:
         """The schedules of all processes: pause, resume, run one now, see what ran when."""
-        return Schedules(self._clients)
+        return Schedules(self._backends)
 
     def acquire(
         self,
@@ -96,16 +105,18 @@ class Coordinator(CandidateVerbs):
             Indeterminate: no answer in time. The lease may have been granted; the client undoes that in the background.
             ProtocolError: the other side does not speak this protocol.
         """
-        client = self._client
-        request = client.acquisition(
-            name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, free_early, timeout
-        )
+        backend, timeout_s = self._open("acquire", timeout)
+        spec = arguments.acquire_spec(
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
+            free_early,
+        )  # fmt: skip
+        request = backend.acquire(spec, timeout_s)
         try:
-            leases = client.run(request)
+            leases = backend.run(request)
             # Made inside the ``try``: Ctrl-C may come until the very return.
-            return None if leases is None else Lease(client, leases[0])
+            return None if leases is None else Lease(backend, leases[0])
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> Lease:
@@ -124,12 +135,12 @@ class Coordinator(CandidateVerbs):
             Unavailable: it did not happen, and the text still works.
             Indeterminate: no answer in time. If the lease was resumed, the client frees its name.
         """
-        client = self._client
-        request = _resumption(client, text, timeout)
+        backend, timeout_s = self._open("resume", timeout)
+        request = backend.resume(text, timeout_s)
         try:
-            return Lease(client, client.run(request))
+            return Lease(backend, backend.run(request))
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     def acquire_all(
@@ -149,17 +160,16 @@ class Coordinator(CandidateVerbs):
 
         The request waits in the queues of all names at once, so no order of names can cause a deadlock.
         """
-        client = self._client
+        backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, client.node_id
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id
         )
-        client.check_open("acquire")
-        request = AcquireRequest(client.sessions, spec, client.timeout(timeout), many=True)
+        request = backend.acquire_all(spec, timeout_s)
         try:
-            leases = client.run(request)
-            return None if leases is None else LeaseSet(Lease(client, lease) for lease in leases)
+            leases = backend.run(request)
+            return None if leases is None else LeaseSet(Lease(backend, lease) for lease in leases)
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     def state(self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None) -> LeaderState:
@@ -173,11 +183,12 @@ class Coordinator(CandidateVerbs):
         Raises:
             UsageError, Unavailable, ProtocolError. Nothing was changed.
         """
-        return self._ask(operations.state(name, consistent, self._client.dispatcher.wall), timeout)
+        return self._follow(_leader_of(self, name, consistent, timeout))
 
     def group_state(self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None) -> LeaderGroupState:
         """All leaders of ``name``, by slot. Arguments and errors as in ``state``."""
-        return self._ask(operations.leader_group(name, consistent, self._client.dispatcher.wall), timeout)
+        backend, timeout_s = self._open("state", timeout)
+        return self._run(backend.state(arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s))
 
     def leases(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> Iterator[LeaseInfo]:
         """Iterate over all live leases whose names begin with ``prefix``, sorted by name and slot.
@@ -186,25 +197,30 @@ class Coordinator(CandidateVerbs):
         If nobody has listed for a minute, the raft leader sorts all its leases first. That takes a few seconds for a million.
         ``timeout`` is for each page. Errors as in ``state``; a bad argument raises at once, not at the first step.
         """
-        listing, timeout_s = operations.LeaseListing(prefix), self._client.timeout(timeout)
-        self._client.check_open("leases")
-        return self._leases(listing, timeout_s)
-
-    def _leases(self, listing: operations.LeaseListing, timeout_s: float) -> Iterator[LeaseInfo]:
-        while not listing.done:
-            yield from listing.take(self._client.ask(listing.next_page(), timeout_s))
+        checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("leases", timeout)
+        return self._list(lambda cursor: backend.leases(checked, cursor, timeout_s))
 
     def lease_history(self, name: str, *, timeout: arguments.Seconds | None = None) -> list[LeasePeriod]:
         """Who held ``name``, the newest first, as far back as the raft leader knows. ``timeout`` is for each page. Raises as ``state``."""
-        listing, timeout_s = HistoryListing(name, self._client.dispatcher.wall), self._client.timeout(timeout)
-        listing.newest = self._client.ask(operations.newest_event(self._client.dispatcher.new_id()), timeout_s)
-        while not listing.done:
-            listing.take(self._client.ask(listing.next_page(), timeout_s))
-        return listing.finish(self._client.ask(listing.holders(), timeout_s))
+        backend, timeout_s = self._open("lease_history", timeout)
+        return self._follow(backend.lease_history(arguments.name(name), timeout_s))
+
+    def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
+        """Whether leases can be granted now, as far as the nearest server knows. For readiness probes. Errors as in ``state``."""
+        backend, timeout_s = self._open("ready", timeout)
+        return self._run(backend.ready(timeout_s))
+
+    def history_began(self, number: int) -> float:
+        """Since when the backend remembered everything as it gave out this token or version, in seconds since 1970.
+
+        That is when it was set up, or restored from a backup. If two numbers give different results, writes between them may be lost.
+        """
+        return self._backend.history_began_ms(number) / 1000
 
     def status(self, *, timeout: arguments.Seconds | None = None) -> ClusterStatus:
         """The raft group as the nearest node sees it, even without a raft leader. Errors as in ``state``."""
-        return self._ask(operations.STATUS, timeout)
+        backend, timeout_s = self._open("status", timeout)
+        return self._run(backend.status(timeout_s))
 
     def watch(
         self,
@@ -228,12 +244,7 @@ class Coordinator(CandidateVerbs):
         Raises:
             UsageError, Unavailable, ProtocolError. Nothing was changed.
         """
-        client = self._client
-        checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
-        client.check_open("watch")
-        if seen is None:
-            seen = client.ask(operations.newest_event(client.dispatcher.new_id()), timeout)
-        return Watch(client, checked, seen, wanted)
+        return self._follow(_watching(self, Watch, prefix, after, extended, timeout))
 
     def revoke(self, name: str, slot: int | None = None, *, force: bool = False, timeout: arguments.Seconds | None = None) -> int:
         """End a lease as an operator. Needs the admin role.
@@ -254,12 +265,13 @@ class Coordinator(CandidateVerbs):
             Unavailable: nothing was revoked.
             Indeterminate: no answer in time; the lease may have been revoked.
         """
-        return self._ask(operations.revoke(name, slot, force), timeout)
+        backend, timeout_s = self._open("revoke", timeout)
+        return self._run(backend.revoke(arguments.name(name), arguments.slot(slot), arguments.flag(force, "force"), timeout_s))
 
     @property
     def members(self) -> Members:
         """The members of the raft group: ``list``, ``add``, ``remove``."""
-        return Members(self._clients)
+        return Members(self._backends)
 
     def transfer_leadership(self, to: str | None = None, *, timeout: arguments.Seconds | None = None) -> None:
         """Let another member lead the raft group. Needs the admin role. Leases are not affected.
@@ -273,7 +285,8 @@ class Coordinator(CandidateVerbs):
             Unavailable: the other member did not take over.
             Indeterminate: no answer in time; it may have taken over.
         """
-        return self._ask(operations.transfer(to), timeout)
+        backend, timeout_s = self._open("transfer_leadership", timeout)
+        return self._run(backend.transfer_leadership(to, timeout_s))
 
     def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
         """Close the coordinator. Idempotent. It never releases a lease while work runs under it.
@@ -287,20 +300,20 @@ class Coordinator(CandidateVerbs):
             UsageError: a bad ``limit``, or called on the coordinator's I/O thread.
         """
         limit_s = arguments.limit_s(limit, "limit")
-        if client := self._clients.close():
-            client.check_blocking()
-            client.close(limit_s)
+        if backend := self._backends.close():
+            backend.check_blocking()
+            backend.close(limit_s)
 
     def __enter__(self: Self) -> Self:
-        self._clients.check_open("with")
+        self._backends.check_open("with")
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
 
     def _close_soon(self, limit_s: float) -> None:
-        if client := self._clients.close():
-            client.shutdown.begin_and_end(limit_s)
+        if backend := self._backends.close():
+            backend.shutdown.begin_and_end(limit_s)
 
     def __repr__(self) -> str:
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
@@ -321,7 +334,7 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     """
 
     def __init__(self, blocking: Coordinator) -> None:
-        super().__init__(blocking._clients)
+        super().__init__(blocking._backends)
         self._blocking = blocking
 
     @property
@@ -345,14 +358,19 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         return self._blocking.closed
 
     @property
+    def promises(self) -> Promises:
+        """See ``Coordinator.promises``."""
+        return self._blocking.promises
+
+    @property
     def records(self) -> AsyncRecords:
         """See ``Coordinator.records``."""
-        return AsyncRecords(self._clients)
+        return AsyncRecords(self._backends)
 
     @property
     def schedules(self) -> AsyncSchedules:
         """See ``Coordinator.schedules``."""
-        return AsyncSchedules(self._clients)
+        return AsyncSchedules(self._backends)
 
     async def acquire(
         self,
@@ -369,25 +387,27 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
-        client = self._client
-        request = client.acquisition(
-            name, lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, free_early, timeout
-        )
+        backend, timeout_s = self._open("acquire", timeout)
+        spec = arguments.acquire_spec(
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
+            free_early,
+        )  # fmt: skip
+        request = backend.acquire(spec, timeout_s)
         try:
-            leases = await client.run_async(request)
-            return None if leases is None else AsyncLease(client, leases[0])
+            leases = await backend.run_async(request)
+            return None if leases is None else AsyncLease(backend, leases[0])
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     async def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> AsyncLease:
         """See ``Coordinator.resume``."""
-        client = self._client
-        request = _resumption(client, text, timeout)
+        backend, timeout_s = self._open("resume", timeout)
+        request = backend.resume(text, timeout_s)
         try:
-            return AsyncLease(client, await client.run_async(request))
+            return AsyncLease(backend, await backend.run_async(request))
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     async def acquire_all(
@@ -404,17 +424,16 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLeaseSet | None:
         """See ``Coordinator.acquire_all``."""
-        client = self._client
+        backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, client.node_id
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id
         )
-        client.check_open("acquire")
-        request = AcquireRequest(client.sessions, spec, client.timeout(timeout), many=True)
+        request = backend.acquire_all(spec, timeout_s)
         try:
-            leases = await client.run_async(request)
-            return None if leases is None else AsyncLeaseSet(AsyncLease(client, lease) for lease in leases)
+            leases = await backend.run_async(request)
+            return None if leases is None else AsyncLeaseSet(AsyncLease(backend, lease) for lease in leases)
         except BaseException:
-            client.dispatcher.post(request.give_up)
+            backend.loop.post(request.give_up)
             raise
 
     state = awaited(Coordinator.state)
@@ -422,25 +441,9 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     status = awaited(Coordinator.status)
     revoke = awaited(Coordinator.revoke)
     transfer_leadership = awaited(Coordinator.transfer_leadership)
-
-    def leases(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> AsyncIterator[LeaseInfo]:
-        """See ``Coordinator.leases``; for ``async for``."""
-        listing, timeout_s = operations.LeaseListing(prefix), self._client.timeout(timeout)
-        self._client.check_open("leases")
-        return self._leases(listing, timeout_s)
-
-    async def _leases(self, listing: operations.LeaseListing, timeout_s: float) -> AsyncIterator[LeaseInfo]:
-        while not listing.done:
-            for info in listing.take(await self._client.ask_async(listing.next_page(), timeout_s)):
-                yield info
-
-    async def lease_history(self, name: str, *, timeout: arguments.Seconds | None = None) -> list[LeasePeriod]:
-        """See ``Coordinator.lease_history``."""
-        listing, timeout_s = HistoryListing(name, self._client.dispatcher.wall), self._client.timeout(timeout)
-        listing.newest = await self._client.ask_async(operations.newest_event(self._client.dispatcher.new_id()), timeout_s)
-        while not listing.done:
-            listing.take(await self._client.ask_async(listing.next_page(), timeout_s))
-        return listing.finish(await self._client.ask_async(listing.holders(), timeout_s))
+    lease_history = awaited(Coordinator.lease_history)
+    ready = awaited(Coordinator.ready)
+    leases = iterated(Coordinator.leases)
 
     async def watch(
         self,
@@ -451,26 +454,21 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncWatch:
         """See ``Coordinator.watch``: ``async for event in await coordinator.aio.watch()``."""
-        client = self._client
-        checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
-        client.check_open("watch")
-        if seen is None:
-            seen = await client.ask_async(operations.newest_event(client.dispatcher.new_id()), timeout)
-        return AsyncWatch(client, checked, seen, wanted)
+        return await self._follow(_watching(self, AsyncWatch, prefix, after, extended, timeout))
 
     @property
     def members(self) -> AsyncMembers:
         """See ``Coordinator.members``."""
-        return AsyncMembers(self._clients)
+        return AsyncMembers(self._backends)
 
     async def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
         """See ``Coordinator.close``."""
         limit_s = arguments.limit_s(limit, "limit")
-        if client := self._clients.close():
-            await client.close_async(limit_s)
+        if backend := self._backends.close():
+            await backend.close_async(limit_s)
 
     async def __aenter__(self) -> AsyncCoordinator:
-        self._clients.check_open("async with")
+        self._backends.check_open("async with")
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -481,12 +479,15 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             await self.close()
 
 
-def _resumption(client: Client, text: object, timeout: object) -> ResumeRequest:
-    exported = ExportedLease.read(text)
-    client.check_open("resume")
-    return ResumeRequest(client.dispatcher, client.held, exported, client.timeout(timeout))
+def _leader_of(verbs: VerbsBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:
+    backend, timeout_s = verbs._open("state", timeout)
+    group: LeaderGroupState = yield backend.state(arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s)
+    leader = group.leaders[0] if group.leaders else None
+    return LeaderState(name, name, "held" if leader else "free", leader, group.waiters, group.waiting)
 
 
-def clock_of(coordinator: Coordinator) -> Callable[[], float]:
-    """The clock by which a coordinator counts its leases: seconds, from any thread, also after its end."""
-    return coordinator._clients.clock
+def _watching(verbs: VerbsBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object) -> Steps[W]:
+    checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
+    backend, timeout_s = verbs._open("watch", timeout)
+    position: int = (yield backend.newest_event(timeout_s)) if seen is None else seen
+    return kind(backend, LeaseFeed(backend, checked, position, wanted))

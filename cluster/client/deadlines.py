@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.cluster.client.request import Request
-from tenure.cluster.platform.ports import Env, Handle
+from tenure.cluster.platform.ports import Env
+from tenure.core.runtime.env import Timer
 
 # A request may be reported this much after its deadline, and never before it.
 RESOLUTION_S: Final = 0.02
@@ -20,7 +21,7 @@ class Deadlines:
         self._env = env
         self._overdue = overdue
         self._buckets: dict[int, dict[Request, None]] = {}
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._armed_for = 0
 
     def __len__(self) -> int:

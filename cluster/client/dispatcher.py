@@ -1,7 +1,6 @@
 """Sends requests and repeats them until they are answered or their time is over.
 
-Any thread may hand work over with ``post``; it wakes the I/O thread once per burst. A caller's thread may also ``ask`` by itself.
-Everything else runs on the I/O thread.
+A caller's thread may ``ask`` by itself. Everything else runs on the I/O thread.
 
 A request has at most one frame in flight. If a frame gets no reply, nobody knows whether it was applied, so the dispatcher sends the same
 request again: its ids make it idempotent. The cluster never applies a frame from a lost connection after one from a newer connection.
@@ -10,10 +9,9 @@ request again: its ids make it idempotent. The cluster never applies a frame fro
 from __future__ import annotations
 
 import logging
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence, Sized
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from tenure.cluster._codec import decode
 from tenure.cluster.client.connection import NodeConnection, checked_reply
@@ -23,13 +21,13 @@ from tenure.cluster.client.leader_link import LeaderLink, LinkOwner
 from tenure.cluster.client.replies import ASK_AGAIN, MalformedReplyError, Reply, Trouble
 from tenure.cluster.client.request import Request, RequestState
 from tenure.cluster.client.results import Waiter, look_for_closed_loops
-from tenure.cluster.platform.env import is_closed_loop
-from tenure.cluster.platform.forks import this_process
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
-from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES, CLOCK_DRIFT
+from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime.call_loop import Call, CallLoop, LoopListener
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +41,7 @@ EXPIRY_SLACK_S: Final = 5.0
 ASK_TIMEOUT_MIN_S: Final = 1.0
 
 
-class LinkListener:
+class LinkListener(LoopListener):
     """A part of the client that reacts to its connection. Called on the I/O thread."""
 
     def pushed(self, push: list[Any]) -> None:
@@ -52,12 +50,6 @@ class LinkListener:
     def linked(self, cluster_id: bytes) -> None:
         """There is a connection to a node. The id is empty if the cluster has none yet."""
 
-    def catch_up(self) -> None:
-        """Called a few times a second while the client is in use."""
-
-    def time_jumped(self) -> None:
-        """The process stood still for a while, so timers may be late."""
-
     def cluster_changed(self) -> None:
         """The nodes now serve another cluster. Nothing of the old one is left."""
 
@@ -65,49 +57,22 @@ class LinkListener:
         """Nothing is sent any more."""
 
 
-class Call(Protocol):
-    """What a caller starts and waits for. All methods run on the I/O thread."""
-
-    waiter: Waiter | None
-
-    def begin(self) -> None: ...
-    def give_up(self) -> None:
-        """The caller was interrupted. Does nothing after the result."""
-
-    def on_stopped(self) -> None:
-        """The client has stopped. The caller gets an error."""
-
-
-class OpenCall(Protocol):
-    """A call that must end when the client closes."""
-
-    def close(self) -> None: ...
-
-
-class Dispatcher(LinkOwner):
+class Dispatcher(CallLoop, LinkOwner):
     """The requests of one client.
 
     Attributes:
-        clock: seconds by this machine. Deadlines and leases count by it.
         link: the way to the raft leader.
-        listeners: the parts of the client that hear of lost time and of a new cluster, in this order.
-        open_calls: the calls to end when the client closes.
         held: the leases that this client holds. While it holds one, it looks for the raft leader.
         newest_number: the largest token or version that this client has seen.
         on_dial_failed: called after each failed attempt to connect.
-        closing: no new call is accepted.
-        stopped: nothing is sent any more.
-        thread: the identity of the I/O thread, once it has run.
     """
 
+    listeners: Sequence[LinkListener]
+
     def __init__(self, env: Env, connector: Connector, hello: Hello) -> None:
-        self._env = env
-        self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        super().__init__(env)
         # What callers' threads have sent, and the I/O thread does not watch yet.
         self._asked: dict[Request, None] = {}
-        # How often the inbox was emptied, and that number when the I/O thread was last woken.
-        self._drained = 0
-        self._woken_after = -1
         # If this process dies, its leases are found by it.
         self._own_half = hello.incarnation[:CLIENT_KEY_BYTES]
         self._ready: deque[Request] = deque()
@@ -116,75 +81,28 @@ class Dispatcher(LinkOwner):
         self._live = 0
         self._in_flight = 0
         self._pump_scheduled = False
-        self.clock = env.clock
-        self.call_later = env.call_later
-        self.random = env.random
-        self.entropy = env.entropy
-        self.listeners: Sequence[LinkListener] = ()
-        self.open_calls: dict[OpenCall, None] = {}
         self.held: Sized = {}
         self.newest_number = 0
         self.on_dial_failed: Callable[[], object] | None = None
-        self.closing = False
-        self.stopped = False
-        self._process = this_process()
-        self.thread = 0
         self.link = LeaderLink(env, connector, hello, self)
 
     # From any thread.
 
-    @property
-    def forked(self) -> bool:
-        """Whether this is a child of the process that made the client. The child must not use it."""
-        return this_process() is not self._process
-
-    def start(self, call: Call, waiter: Waiter | None) -> None:
-        """Begin a call. ``waiter`` gets its result, whatever happens."""
+    def start(self, call: Call[Any], waiter: Waiter | None) -> None:
         call.waiter = waiter
-        if waiter is not None and isinstance(call, Request) and call.ask():
-            return
-        if self.stopped or not self.post(call.begin):
-            call.on_stopped()
-
-    def post(self, work: Callable[..., object], *args: Any) -> bool:
-        """Run ``work`` on the I/O thread soon. Returns False if that thread has ended."""
-        self._inbox.append((work, args))
-        # Read after the append, and counted before the other side takes anything: no item is left without a wake-up.
-        drained = self._drained
-        if self._woken_after != drained:
-            try:
-                self._env.call_from_thread(self._drain)
-            except RuntimeError as error:
-                if not is_closed_loop(error):
-                    raise
-                return False
-            # Only now: a signal may interrupt this thread before the wake-up, and others must still be able to wake the I/O thread.
-            self._woken_after = drained
-        return True
+        if waiter is None or not isinstance(call, Request) or not call.ask():
+            super().start(call, waiter)
 
     def ensure_beat(self) -> None:
-        """A caller's thread has left something for ``catch_up``. From any thread. It wakes the I/O thread only if no beat is due."""
+        """Wakes the I/O thread only if no beat is due."""
         if not self.link.awake:
-            self.post(self.catch_up)
+            super().ensure_beat()
 
-    @property
-    def on_thread(self) -> bool:
-        """Whether the calling thread is this client's I/O thread."""
-        return threading.get_ident() == self.thread
+    def stood_still_s(self) -> float:
+        return self.link.stood_still_s()
 
-    def run_or_post(self, work: Callable[..., object], *args: Any) -> None:
-        """Run ``work`` on the I/O thread: now if this is it."""
-        if self.on_thread:
-            work(*args)
-        else:
-            self.post(work, *args)
-
-    def wake_soon(self, wake: Callable[[], object]) -> None:
-        """Wake a caller's thread at the end of this turn. It needs the interpreter, which the I/O thread still has until then."""
-        if self.on_thread and not self.stopped:
-            self._env.call_soon(wake)
-        else:
-            wake()
+    def error(self) -> str:
+        return self.link.error()
 
     def ask(self, request: Request, deadline: float) -> bool:
         """Send a request on its caller's thread. Returns False if the I/O thread has to begin it.
@@ -247,8 +165,7 @@ class Dispatcher(LinkOwner):
         for request in list(self._asked):
             self._asked.pop(request, None)
             self.take_over(request)
-        for listener in self.listeners:
-            listener.catch_up()
+        super().catch_up()
         self.pump()
 
     def take_over(self, request: Request) -> None:
@@ -276,32 +193,20 @@ class Dispatcher(LinkOwner):
         request.taken_over()
 
     def _drain(self) -> None:
-        # See ``stop``.
-        self.thread = 0 if self.stopped else threading.get_ident()
-        self._drained += 1
         # One ``pump`` after all of them is enough.
         self._pump_scheduled = True
-        inbox = self._inbox
-        while inbox:
-            work, args = inbox.popleft()
-            try:
-                work(*args)
-            except BaseException:
-                logger.exception("client.broke in=%s", getattr(work, "__qualname__", work))
-                request = getattr(work, "__self__", None)
-                if isinstance(request, Request):
-                    # A bug here must not leave the caller waiting for ever.
-                    self.withdraw(request)
-                    request.on_malformed()
+        super()._drain()
         self.pump()
+
+    def _broke(self, owner: object) -> None:
+        if isinstance(owner, Request):
+            self.withdraw(owner)
+            owner.on_malformed()
 
     def new_id(self, *, anonymous: bool = False) -> bytes:
         """Return 16 bytes that nobody else has or can predict. Half of them name this client, unless ``anonymous``. From any thread."""
         own = b"" if anonymous else self._own_half
         return own + self._env.entropy(ID_BYTES - len(own))
-
-    def wall(self) -> float:
-        return self._env.wall()
 
     # On the I/O thread.
 
@@ -371,8 +276,7 @@ class Dispatcher(LinkOwner):
             request.on_stopped()
         for listener in self.listeners:
             listener.stopped()
-        # The system may give the same identity to another thread later.
-        self.thread = 0
+        super().stop()
 
     def _queue(self, request: Request, *, first: bool = False) -> None:
         request.state = RequestState.READY

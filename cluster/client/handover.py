@@ -19,7 +19,7 @@ from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.results import TaskWaiter
 from tenure.cluster.client.values import lease_rows
-from tenure.cluster.errors import LossReason, UsageError
+from tenure.cluster.errors import LossReason, UsageError, lost_error
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import ID_BYTES
@@ -90,7 +90,7 @@ class HandOverRequest(CallerRequest):
         dispatcher.submit_background(request, dispatcher.expiry(self._lease_ms))
 
     def _lost(self, reason: LossReason) -> None:
-        self.finish(None, replies.lost(self._lease.name.decode("ascii"), self._lease.token, reason, ""))
+        self.finish(None, lost_error(self._lease.name.decode("ascii"), self._lease.token, reason, ""))
 
 
 class ExportRequest(HandOverRequest):

@@ -9,69 +9,68 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.lease_state import RENEW_AT, WARN_AT, LeaseSession, LeaseState
 from tenure.cluster.errors import LossReason
-from tenure.cluster.protocol.codes import Push
+from tenure.core.runtime.call_loop import CallLoop, LoopListener
 
 logger = logging.getLogger(__name__)
+
+Key = tuple[bytes, int]
 
 REVOKED_KEPT: Final = 256
 # A lease that lives longer gets its timer a moment later, if it still lives then.
 LATE_TIMER_MIN_S: Final = 1.5
 
 
-class HeldLeases(LinkListener):
-    """All leases of one client.
+class HeldLeases(LoopListener):
+    """All leases of one backend.
 
     Attributes:
         guard: held while the state of a lease changes, never longer.
-        leases: by token.
+        leases: by name and token. Two names may have the same token.
     """
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
-        self.clock = dispatcher.clock
+    def __init__(self, loop: CallLoop) -> None:
+        self._loop = loop
+        self.clock = loop.clock
         self.guard = threading.RLock()
-        self.leases: dict[int, LeaseState] = {}
+        self.leases: dict[Key, LeaseState] = {}
         # Those without a timer yet.
-        self._new: dict[int, LeaseState] = {}
+        self._new: dict[Key, LeaseState] = {}
         # The latest revocations. A grant may still be in the hands of its caller's thread.
-        self._revoked: deque[int] = deque(maxlen=REVOKED_KEPT)
-        dispatcher.held = self.leases
+        self._revoked: deque[Key] = deque(maxlen=REVOKED_KEPT)
 
     def expired(self, lease: LeaseState) -> None:
         """A caller saw that the lease is over. From any thread: the caller knows at once, everybody else soon."""
-        if lease.end(self._why_expired(lease), self._known(lease)) and not self._dispatcher.post(self._after_loss, lease):
+        if lease.end(self._why_expired(lease), self._known(lease)) and not self._loop.post(self._after_loss, lease):
             # Without an I/O thread there are no timers left, but other threads may wait for the loss.
             self._notify(lease)
 
     def add(self, lease: LeaseState, session: LeaseSession | None, previous: str = "") -> None:
         """Keep a lease that is about to be handed to its caller. From any thread. ``previous`` is for the log."""
-        dispatcher = self._dispatcher
-        self.leases[lease.token] = lease
-        dispatcher.newest_number = max(dispatcher.newest_number, lease.token)
+        loop = self._loop
+        self.leases[lease.key] = lease
         if logger.isEnabledFor(logging.INFO):
             logger.info("lease.granted name=%s slot=%d token=%d%s", lease.shown, lease.slot, lease.token, previous)
-        if lease.reason or lease.token in self._revoked:
-            dispatcher.run_or_post(self.lose, lease, LossReason.REVOKED)
+        if lease.reason or lease.key in self._revoked:
+            loop.run_or_post(self.lose, lease, LossReason.REVOKED)
             return
         if session is not None and not session.ended:
             session.attach(lease)
-        if (lease.session is not None and dispatcher.on_thread) or lease.own_deadline - self.clock() < LATE_TIMER_MIN_S:
-            dispatcher.run_or_post(self._arm_new, lease)
+        if (lease.session is not None and loop.on_thread) or lease.own_deadline - self.clock() < LATE_TIMER_MIN_S:
+            loop.run_or_post(self._arm_new, lease)
         else:
             # Most leases are released before they need a timer.
-            self._new[lease.token] = lease
-            dispatcher.ensure_beat()
-        if dispatcher.closing:
-            dispatcher.post(self.announce_close)
+            self._new[lease.key] = lease
+            loop.ensure_beat()
+        if loop.closing:
+            loop.post(self.announce_close)
 
     def catch_up(self) -> None:
-        for token in list(self._new):
-            lease = self._new.pop(token, None)
+        for key in list(self._new):
+            lease = self._new.pop(key, None)
             if lease is not None:
                 self._arm_new(lease)
 
@@ -80,7 +79,7 @@ class HeldLeases(LinkListener):
             lease.session.watch(lease)
             return
         self._arm(lease)
-        if lease.token not in self.leases:
+        if lease.key not in self.leases:
             # Its holder has released it meanwhile, and saw no timer.
             self._disarm(lease)
 
@@ -91,11 +90,11 @@ class HeldLeases(LinkListener):
 
     def remove(self, lease: LeaseState) -> None:
         """Forget a lease: no timer and no renewal for it any more. From any thread."""
-        if self.leases.get(lease.token) is lease:
-            self.leases.pop(lease.token, None)
-            self._new.pop(lease.token, None)
+        if self.leases.get(lease.key) is lease:
+            self.leases.pop(lease.key, None)
+            self._new.pop(lease.key, None)
         if lease.timer is not None:
-            self._dispatcher.run_or_post(self._disarm, lease)
+            self._loop.run_or_post(self._disarm, lease)
         if lease.session is not None:
             lease.session.detach(lease)
         self._notify(lease)
@@ -107,26 +106,25 @@ class HeldLeases(LinkListener):
         self._after_loss(lease)
 
     def _why_expired(self, lease: LeaseState) -> LossReason:
-        link = self._dispatcher.link
         if not lease.auto_extend:
             return LossReason.EXPIRED
-        if link.stood_still_s():
+        if self._loop.stood_still_s():
             return LossReason.PAUSED
-        return LossReason.UNREACHABLE if link.error() else LossReason.EXPIRED
+        return LossReason.UNREACHABLE if self._loop.error() else LossReason.EXPIRED
 
     def _known(self, lease: LeaseState) -> str:
         """What this process knows now about the renewals of a lease."""
-        link, session = self._dispatcher.link, lease.session
+        session = lease.session
         renewed_at = lease.renewed_at if session is None else max(lease.renewed_at, session.renewed_at)
         facts = [f"last renewed {self.clock() - renewed_at:.1f} s ago" + ("" if lease.auto_extend else ", without auto_extend")]
-        if stood_still_s := link.stood_still_s():
+        if stood_still_s := self._loop.stood_still_s():
             facts.append(f"this process stood still for {stood_still_s:.1f} s")
-        elif error := link.error():
+        elif error := self._loop.error():
             facts.append(error)
         return "; ".join(facts)
 
     def _after_loss(self, lease: LeaseState) -> None:
-        if self.leases.get(lease.token) is lease and lease.told:
+        if self.leases.get(lease.key) is lease and lease.told:
             logger.warning(
                 "lease.lost name=%s slot=%d token=%d lease_time=%g reason=%s: %s",
                 lease.shown, lease.slot, lease.token, lease.lease_ms / 1000, lease.reason, lease.detail,
@@ -157,7 +155,7 @@ class HeldLeases(LinkListener):
                 deadline = warn_at
         if lease.renew is not None:
             deadline = min(deadline, now + lease.lease_ms / 1000 * RENEW_AT)
-        lease.timer = self._dispatcher.call_later(max(0.0, deadline - now), self._look, lease)
+        lease.timer = self._loop.call_later(max(0.0, deadline - now), self._look, lease)
 
     def _look(self, lease: LeaseState) -> None:
         lease.timer = None
@@ -168,15 +166,14 @@ class HeldLeases(LinkListener):
                 lease.renew()
             self._arm(lease)
 
-    # Called by the dispatcher: see LinkListener.
+    # Called by the backend.
 
-    def pushed(self, push: list[Any]) -> None:
-        if push[0] == Push.REVOKED and len(push) >= 4 and type(push[3]) is int:
-            # First, since a caller's thread may ``add`` the lease right after the look.
-            self._revoked.append(push[3])
-            lease = self.leases.get(push[3])
-            if lease is not None and lease.name == push[1]:
-                self.lose(lease, LossReason.REVOKED)
+    def revoked(self, name: bytes, token: int) -> None:
+        # First, since a caller's thread may ``add`` the lease right after the look.
+        self._revoked.append((name, token))
+        lease = self.leases.get((name, token))
+        if lease is not None:
+            self.lose(lease, LossReason.REVOKED)
 
     def time_jumped(self) -> None:
         for lease in list(self.leases.values()):
@@ -184,11 +181,7 @@ class HeldLeases(LinkListener):
                 lease.timer.cancel()
                 self._look(lease)
 
-    def cluster_changed(self) -> None:
-        for lease in list(self.leases.values()):
-            self.lose(lease, LossReason.CLUSTER_CHANGED)
-
-    # The end of the client.
+    # The end of the backend.
 
     def announce_close(self) -> None:
         """Set ``lost`` for every holder. The leases stay renewed while their work ends."""

@@ -13,12 +13,13 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import WeakSet
 
 from tenure.cluster.platform import logs
-from tenure.cluster.platform.env import RealEnv, new_loop
 from tenure.cluster.platform.forks import PerProcess, this_process
+from tenure.core.runtime.env import LoopEnv, new_loop
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+E_co = TypeVar("E_co", bound=LoopEnv, covariant=True)
 
 JOIN_S: Final = 2.0
 
@@ -30,7 +31,7 @@ class _Here(threading.local):
 _here: Final = _Here()
 
 
-class IoThread:
+class IoThread(Generic[E_co]):
     """A daemon thread with an event loop of its own.
 
     A daemon thread lets a program end although it forgot ``close``. Before that, ``at_exit`` lets the client send its last requests.
@@ -40,9 +41,7 @@ class IoThread:
         at_end: runs before the loop is closed, for at most ``JOIN_S``.
     """
 
-    def __init__(
-        self, name: str = "tenure-io", make_env: Callable[[asyncio.AbstractEventLoop], RealEnv] = RealEnv
-    ) -> None:
+    def __init__(self, name: str, make_env: Callable[[asyncio.AbstractEventLoop], E_co]) -> None:
         self._loop = new_loop()
         self._process = this_process()
         self.env = make_env(self._loop)
@@ -108,7 +107,7 @@ class IoService(Generic[T]):
     """
 
     def __init__(
-        self, io: IoThread, begin: Callable[[], Coroutine[Any, Any, T]], end: Callable[[T], Coroutine[Any, Any, None]]
+        self, io: IoThread[Any], begin: Callable[[], Coroutine[Any, Any, T]], end: Callable[[T], Coroutine[Any, Any, None]]
     ) -> None:
         self._begin = begin
         self._end = end

@@ -16,9 +16,10 @@ from tenure.cluster.client.leader_search import LeaderSearch
 from tenure.cluster.client.replies import Trouble
 from tenure.cluster.client.request import Request
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.ports import Connection, Env, Handle, Hello, Welcome
+from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.protocol.limits import MEMBERS_MAX
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -83,8 +84,8 @@ class LeaderLink:
         self.chunk_done = owner.chunk_done
         self._search = LeaderSearch(list(connector.endpoints), env.random)
         self._dials: dict[str, asyncio.Task[None]] = {}
-        self._search_timer: Handle | None = None
-        self._pulse_timer: Handle | None = None
+        self._search_timer: Timer | None = None
+        self._pulse_timer: Timer | None = None
         # Infinite while there is no pulse.
         self._pulse_due = float("inf")
         self._beats = 0

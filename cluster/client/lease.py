@@ -9,16 +9,14 @@ import logging
 import weakref
 from types import TracebackType
 
-from tenure.cluster.client import arguments, replies
-from tenure.cluster.client.client import Client
-from tenure.cluster.client.handover import ExportRequest
+from tenure.cluster.client import arguments
 from tenure.cluster.client.io_thread import on_io_thread
-from tenure.cluster.client.lease_requests import ExtendRequest, VerifyRequest
 from tenure.cluster.client.lease_state import Confidence, LeaseState, LostEvent
-from tenure.cluster.client.results import TaskWaiter
-from tenure.cluster.client.values import ExtendOutcome
-from tenure.cluster.errors import CoordinationError, LeaseLostError, LossReason, UsageError
-from tenure.cluster.protocol.codes import Outcome
+from tenure.cluster.client.results import TaskWaiter, ThreadWaiter
+from tenure.cluster.errors import CoordinationError, LeaseLostError, LossReason, UsageError, lost_error
+from tenure.core.backend import Backend
+from tenure.core.runtime.call_loop import Call
+from tenure.core.values import ExtendOutcome, Outcome
 
 logger = logging.getLogger(__name__)
 
@@ -39,18 +37,18 @@ def _dropped(state: LeaseState, _: object) -> None:
         )  # fmt: skip
 
 
-class Handle:
+class LeaseBase:
     """What both kinds of leases share: everything that does not wait. Any thread may use it."""
 
     __slots__ = {
         "__weakref__": None,
-        "_client": None,
+        "_backend": None,
         "_state": None,
         "lost": "Set when the lease ends before you release it. Threads and tasks can wait for it; it has a ``reason`` and a ``detail``.",
     }
 
-    def __init__(self, client: Client, state: LeaseState) -> None:
-        self._client = client
+    def __init__(self, backend: Backend, state: LeaseState) -> None:
+        self._backend = backend
         self._state = state
         self.lost = LostEvent(state)
         if state.auto_extend and state.handle is None:
@@ -111,27 +109,19 @@ class Handle:
         """
         state = self._state
         if state.over() and state.reason:
-            raise replies.lost(state.shown, state.token, state.reason, state.detail)
+            raise lost_error(state.shown, state.token, state.reason, state.detail)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} slot={self.slot} token={self.token} {self.confidence}>"
 
-    def __copy__(self) -> Handle:
+    def __copy__(self) -> LeaseBase:
         return self
 
-    def _extension(self, lease_time: object) -> ExtendRequest:
-        state, client = self._state, self._client
-        lease_ms = state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
-        return ExtendRequest(client.dispatcher, client.held, state, lease_ms, client.timeout_s)
+    def _lease_ms(self, lease_time: object) -> int:
+        return self._state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
 
-    def _export(self, lease_time: object) -> ExportRequest:
-        state, client = self._state, self._client
-        lease_ms = state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
-        return ExportRequest(client.dispatcher, client.held, state, lease_ms, client.timeout_s)
-
-    def _verification(self) -> VerifyRequest:
-        client = self._client
-        return VerifyRequest(client.dispatcher, client.held, self._state, client.timeout_s)
+    def _extension(self, lease_time: object) -> Call[ExtendOutcome]:
+        return self._backend.extend(self._state, self._lease_ms(lease_time))
 
     def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
         """Begin to give the name back, without waiting. For callers that cannot wait, such as a coroutine that is being closed.
@@ -141,15 +131,15 @@ class Handle:
         Raises:
             UsageError: called in a forked child.
         """
-        self._client.check_process()
-        self._client.begin_release(self._state, outcome, None)
+        self._backend.check_process()
+        self._backend.begin_release(self._state, outcome, None)
 
     def _unreleased(self, error: CoordinationError) -> None:
         """Log that a release is not confirmed. The body of the ``with`` block has ended, and its own outcome counts."""
         logger.warning("lease.release_unconfirmed name=%s token=%d error=%s", self.name, self.token, error)
 
 
-def enter(*leases: Handle) -> None:
+def enter(*leases: LeaseBase) -> None:
     """Begin a ``with`` block. If a lease is over, the block's work does not begin, so nobody else would give the leases back.
 
     Raises:
@@ -166,7 +156,7 @@ def enter(*leases: Handle) -> None:
         raise
 
 
-class Lease(Handle):
+class Lease(LeaseBase):
     """One grant, for blocking callers. Use it once: a released or lost lease never comes back, so acquire again.
 
     Keep the lease while your work runs. If you drop an auto-extended lease without a release, the client keeps renewing it and logs a
@@ -191,8 +181,7 @@ class Lease(Handle):
         Raises:
             UsageError: a bad ``lease_time``, or called on the coordinator's I/O thread or in a forked child.
         """
-        outcome: ExtendOutcome = self._client.run(self._extension(lease_time))
-        return outcome
+        return self._backend.run(self._extension(lease_time))
 
     def verify(self) -> None:
         """``check``, and ask the raft group, whose answer holds for a moment between this call and its return.
@@ -202,7 +191,7 @@ class Lease(Handle):
             Unavailable: no answer within the coordinator's timeout. You know only what ``check`` says.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
-        self._client.run(self._verification())
+        self._backend.run(self._backend.verify(self._state))
 
     def export(self, lease_time: arguments.Seconds | None = None) -> str:
         """Let go of the lease without freeing its name, so that another process can go on with it: see ``Coordinator.resume``.
@@ -222,8 +211,7 @@ class Lease(Handle):
             Unavailable, Indeterminate: no answer within the coordinator's timeout. The client frees the name in the background.
             UsageError: a bad ``lease_time``, or called on the coordinator's I/O thread or in a forked child.
         """
-        text: str = self._client.run(self._export(lease_time))
-        return text
+        return self._backend.run(self._backend.export(self._state, self._lease_ms(lease_time)))
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """Release the name now. Idempotent, and never frees a successor's lease.
@@ -239,7 +227,11 @@ class Lease(Handle):
                 until the lease could have expired by itself.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
-        return self._client.release(self._state, outcome)
+        backend = self._backend
+        backend.check_blocking()
+        waiter = ThreadWaiter(backend.loop.wake_soon)
+        reason = backend.begin_release(self._state, outcome, waiter)
+        return reason is not None and bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED
 
     def __enter__(self) -> Lease:
         enter(self)
@@ -260,7 +252,7 @@ class Lease(Handle):
             self._unreleased(failure)
 
 
-class AsyncLease(Handle):
+class AsyncLease(LeaseBase):
     """One grant, for tasks: ``Lease`` with verbs that you await, and ``async with``. When the coroutine around an ``async with`` is
     closed, the block only begins the release.
 
@@ -273,22 +265,20 @@ class AsyncLease(Handle):
         """The same lease for blocking callers. It lives as long as this handle, so the client takes neither of them for dropped."""
         twin: Lease | None = getattr(self, "_twin", None)
         if twin is None:
-            twin = self._twin = Lease(self._client, self._state)
+            twin = self._twin = Lease(self._backend, self._state)
         return twin
 
     async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
         """See ``Lease.extend``."""
-        outcome: ExtendOutcome = await self._client.run_async(self._extension(lease_time))
-        return outcome
+        return await self._backend.run_async(self._extension(lease_time))
 
     async def verify(self) -> None:
         """See ``Lease.verify``."""
-        await self._client.run_async(self._verification())
+        await self._backend.run_async(self._backend.verify(self._state))
 
     async def export(self, lease_time: arguments.Seconds | None = None) -> str:
         """See ``Lease.export``."""
-        text: str = await self._client.run_async(self._export(lease_time))
-        return text
+        return await self._backend.run_async(self._backend.export(self._state, self._lease_ms(lease_time)))
 
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """See ``Lease.release``."""
@@ -297,9 +287,9 @@ class AsyncLease(Handle):
 
     def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
         """Begin a release, whether or not you await the returned future. Its value: whether the cluster freed the name."""
-        self._client.check_process()
+        self._backend.check_process()
         waiter = self._release_waiter(outcome)
-        if self._client.begin_release(self._state, outcome, waiter) is None:
+        if self._backend.begin_release(self._state, outcome, waiter) is None:
             waiter.settle(False, None)
         return waiter.future
 

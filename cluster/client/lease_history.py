@@ -3,43 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Literal
 
-from tenure.cluster.client import arguments
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.values import Row, lease_rows
-from tenure.cluster.client.watch_events import LeaseEvent, WatchGap, read_page
+from tenure.cluster.client.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, RowFlag
-
-
-@dataclass(frozen=True, slots=True)
-class LeasePeriod:
-    """One holder's time with a name. For people, never for deciding to run.
-
-    Attributes:
-        name, slot, token, node_id: of the lease.
-        worker_version: which release of its program the holder runs, if it says so and the grant is still known.
-        since: when it was granted. None: not known.
-        until: when it ended, or will at the latest if it is ``"revoked"`` and not over. None: it goes on, or it is not known.
-        held_for: seconds of cluster time from the grant to the end, or until now. None: the grant is not known any more.
-        over: whether it has ended.
-        end: why it ended, or will: ``"released"``, ``"expired"``, ``"revoked"``; empty while nothing ends it.
-        reason: more about it, as in ``LeaseEvent.reason``.
-    """
-
-    name: str
-    slot: int
-    token: int
-    node_id: str
-    worker_version: str | None
-    since: datetime | None
-    until: datetime | None
-    held_for: float | None
-    over: bool
-    end: Literal["", "released", "expired", "revoked"]
-    reason: str = ""
+from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
 
 
 class HistoryListing:
@@ -50,8 +20,8 @@ class HistoryListing:
         done: whether all events up to that one were taken.
     """
 
-    def __init__(self, name: object, wall: Callable[[], float]) -> None:
-        self._name = arguments.name(name)
+    def __init__(self, name: bytes, wall: Callable[[], float]) -> None:
+        self._name = name
         self._wall = wall
         self._seen = 0
         self._granted: dict[int, LeaseEvent] = {}

@@ -13,9 +13,9 @@ from tenure.cluster.client.lease_state import RENEW_AT, LeaseSession, LeaseState
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.request import Request
-from tenure.cluster.client.values import Extended, NotHeld, Unknown
-from tenure.cluster.errors import LossReason
-from tenure.cluster.protocol.codes import Op, Outcome, Status
+from tenure.cluster.errors import LossReason, closing_error, lost_error
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.values import Extended, NotHeld, Outcome, Unknown
 
 logger = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class VerifyRequest(CallerRequest):
         # By this process's clock the lease may be over although the cluster holds it: a reply never brings a deadline back.
         lease = self._lease
         over = lease.over() and lease.reason
-        self.finish(None, replies.lost(lease.shown, lease.token, over, lease.detail) if over else None)
+        self.finish(None, lost_error(lease.shown, lease.token, over, lease.detail) if over else None)
 
 
 class ExtendRequest(CallerRequest):
@@ -286,7 +286,7 @@ class ReleaseRequest(CallerRequest):
         return until
 
     def on_stopped(self) -> None:
-        self.finish(None, replies.closing(self.about, applied_unknown=True))
+        self.finish(None, closing_error(self.about, applied_unknown=True))
 
 
 def renew_alone(dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState) -> None:

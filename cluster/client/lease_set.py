@@ -7,11 +7,10 @@ from collections.abc import Iterable
 
 from tenure.cluster.client import arguments
 from tenure.cluster.client.io_thread import on_io_thread
-from tenure.cluster.client.lease import AsyncLease, Handle, Lease, enter, outcome_of
+from tenure.cluster.client.lease import AsyncLease, Lease, LeaseBase, enter, outcome_of
 from tenure.cluster.client.results import ThreadWaiter
-from tenure.cluster.client.values import Extended, ExtendOutcome, NotHeld, Unknown
 from tenure.cluster.errors import CoordinationError, LossReason
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 
 
 def joined(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
@@ -23,7 +22,7 @@ def joined(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
     return Extended(min(remaining)) if len(remaining) == len(found) else Unknown()
 
 
-def _release_soon(leases: Iterable[Handle], outcome: Outcome) -> None:
+def _release_soon(leases: Iterable[LeaseBase], outcome: Outcome) -> None:
     for lease in leases:
         lease.release_soon(outcome)
 
@@ -42,24 +41,24 @@ class LeaseSet(tuple[Lease, ...]):
         """Extend all leases. Returns ``NotHeld`` if any lease is over, else ``Unknown`` if any outcome is unknown, else the shortest
         ``Extended``.
         """
-        client = self[0]._client
-        client.check_blocking()
+        backend = self[0]._backend
+        backend.check_blocking()
         waiting = [(lease._extension(lease_time), ThreadWaiter()) for lease in self]
         for request, waiter in waiting:
-            client.dispatcher.start(request, waiter)
-        return joined(waiter.wait(client.alive) for _, waiter in waiting)
+            backend.loop.start(request, waiter)
+        return joined(waiter.wait(backend.alive) for _, waiter in waiting)
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """Release all leases at once. Returns True if all were held until now. Errors as in ``Lease.release``, after every lease was
         tried.
         """
-        client = self[0]._client
-        client.check_blocking()
+        backend = self[0]._backend
+        backend.check_blocking()
         waiting: list[tuple[str, ThreadWaiter]] = []
         for lease in self:
             waiter = ThreadWaiter()
             try:
-                reason = client.begin_release(lease._state, outcome, waiter)
+                reason = backend.begin_release(lease._state, outcome, waiter)
             except BaseException:
                 # Ctrl-C: release the remaining leases, too.
                 _release_soon(self, outcome)
@@ -70,7 +69,7 @@ class LeaseSet(tuple[Lease, ...]):
         failure: CoordinationError | None = None
         for reason, waiter in waiting:
             try:
-                ours = bool(waiter.wait(client.alive)) and reason != LossReason.REVOKED and ours
+                ours = bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED and ours
             except CoordinationError as error:
                 failure = error
         if failure is not None:

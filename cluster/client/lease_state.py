@@ -14,8 +14,8 @@ from typing import Final, Literal, Protocol
 
 from tenure.cluster.errors import LossReason
 from tenure.cluster.platform.forks import this_process
-from tenure.cluster.platform.ports import Handle
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
+from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime.env import Timer
 
 Confidence = Literal["held", "uncertain", "lost"]
 
@@ -100,6 +100,7 @@ class LeaseState:
         self.name = name
         self.acq_id = acq_id
         self.token = token
+        self.key = (name, token)
         self.slot = slot
         self.node_id = node_id
         self.lease_ms = self.longest_ms = lease_ms
@@ -115,7 +116,7 @@ class LeaseState:
         self.given_back = False
         self.warned = False
         self.warnings = 0
-        self.timer: Handle | None = None
+        self.timer: Timer | None = None
         self.handle: object = None
         self.callbacks: dict[object, Callable[[], object]] | None = None
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from tenure.cluster.client import arguments, operations
-from tenure.cluster.client.client import AsyncVerbs, Verbs, awaited
-from tenure.cluster.client.values import MemberInfo
+from tenure.cluster.client import arguments
+from tenure.core.values import MemberInfo
+from tenure.core.verbs import AsyncVerbs, Verbs, awaited
 
 CHANGE_TIMEOUT_S: Final = 60.0
 
@@ -18,7 +18,8 @@ class Members(Verbs):
         """The members as the raft leader sees them, by node id, including nodes that are joining or leaving. Errors as in
         ``Coordinator.state``.
         """
-        return self._ask(operations.MEMBERS, timeout)
+        backend, timeout_s = self._open("members", timeout)
+        return self._run(backend.members(timeout_s))
 
     def add(self, node_id: str, *, timeout: arguments.Seconds = CHANGE_TIMEOUT_S) -> None:
         """Add one node. Returns once it counts as a member.
@@ -36,7 +37,8 @@ class Members(Verbs):
                 was changed.
             Indeterminate: no answer within ``timeout``. The node may still be added.
         """
-        return self._ask(operations.add_member(node_id, self._client.dispatcher.new_id()), timeout)
+        backend, timeout_s = self._open("members", timeout)
+        return self._run(backend.change_members(node_id, True, timeout_s))
 
     def remove(self, node_id: str, *, timeout: arguments.Seconds = CHANGE_TIMEOUT_S) -> None:
         """Remove one node, dead or alive. Returns once it no longer counts. If you remove the raft leader, another member leads first.
@@ -48,7 +50,8 @@ class Members(Verbs):
             Unavailable: the other members would have no majority, or another change is under way. Nothing was changed.
             Indeterminate: no answer within ``timeout``. The node may still be removed.
         """
-        return self._ask(operations.remove_member(node_id, self._client.dispatcher.new_id()), timeout)
+        backend, timeout_s = self._open("members", timeout)
+        return self._run(backend.change_members(node_id, False, timeout_s))
 
 
 class AsyncMembers(AsyncVerbs):

@@ -11,6 +11,7 @@ from tenure.cluster.client.io_thread import IoThread
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -25,7 +26,7 @@ def ask_nodes(addresses: Iterable[str], *, secret: Secret = None, tls: Tls | Non
     """
     wanted = list(addresses)
     connector = TcpConnector(wanted, Secrets.of(secret), timeout_s, None if tls is None else Credentials(tls))
-    io = IoThread("tenure-status")
+    io = IoThread("tenure-status", RealEnv)
     try:
         answers = io.run(_ask_all(io.env, connector, wanted, timeout_s))
     finally:

@@ -6,24 +6,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from tenure.cluster.client import arguments, replies
+from tenure.cluster.client import replies
 from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.request import Request
-from tenure.cluster.client.values import (
-    LeaderGroupState,
-    LeaderState,
-    LeaseInfo,
-    LeasePage,
-    cluster_status,
-    group_state,
-    leader_state,
-    lease_page,
-    member_infos,
-)
+from tenure.cluster.client.values import cluster_status, group_state, lease_page, member_infos
 from tenure.cluster.client.watch_events import position
+from tenure.cluster.errors import UsageError, closing_error
+from tenure.cluster.platform.address import Address
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
+from tenure.core.backend import Page
+from tenure.core.values import LeaderGroupState, LeaseInfo
 
 T = TypeVar("T")
 
@@ -57,7 +51,7 @@ class CallerRequest(Request):
         return None
 
     def on_stopped(self) -> None:
-        self.finish(None, replies.closing(self.about, applied_unknown=self.unknown))
+        self.finish(None, closing_error(self.about, applied_unknown=self.unknown))
 
 
 class VerbRequest(CallerRequest):
@@ -109,25 +103,17 @@ def nothing(reply: Reply) -> None:
 
 
 STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
+READY: Final = Operation("ready", STATUS.frame, lambda reply: cluster_status(reply).has_quorum, anywhere=True)
 MEMBERS: Final = Operation("members", (int(Op.MEMBERS),), member_infos)
 
 
-def state(name: str, consistent: object, wall: Callable[[], float]) -> Operation[LeaderState]:
-    return _state(name, consistent, lambda reply: leader_state(name, reply, wall()))
+def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation[LeaderGroupState]:
+    shown = name.decode()
+    return Operation(f"state of {shown!r}", (int(Op.STATE), name, consistent), lambda reply: group_state(shown, reply, wall()))
 
 
-def leader_group(name: str, consistent: object, wall: Callable[[], float]) -> Operation[LeaderGroupState]:
-    return _state(name, consistent, lambda reply: group_state(name, reply, wall()))
-
-
-def _state(name: str, consistent: object, read: Callable[[Reply], T]) -> Operation[T]:
-    frame = (int(Op.STATE), arguments.name(name), arguments.flag(consistent, "consistent"))
-    return Operation(f"state of {name!r}", frame, read)
-
-
-def revoke(name: object, slot: object, force: object) -> Operation[int]:
-    frame = (int(Op.REVOKE), arguments.name(name), arguments.slot(slot), arguments.flag(force, "force"))
-    return Operation(f"revoke {name!r}", frame, lambda reply: replies.number(reply, 1), changes=True)
+def revoke(name: bytes, slot: int | None, force: bool) -> Operation[int]:
+    return Operation(f"revoke {name.decode()!r}", (int(Op.REVOKE), name, slot, force), lambda reply: replies.number(reply, 1), changes=True)
 
 
 def newest_event(watch_id: bytes) -> Operation[int]:
@@ -135,40 +121,32 @@ def newest_event(watch_id: bytes) -> Operation[int]:
     return Operation("watch", (int(Op.WATCH), watch_id, b"", None, False), position)
 
 
-def add_member(node_id: object, change_id: bytes) -> Operation[None]:
-    return _change_members("add", Op.MEMBER_ADD, node_id, change_id)
+def member(value: object) -> str:
+    """A node's id: its advertised address in canonical form."""
+    if not isinstance(value, str):
+        raise UsageError(f"a node is named by its address, a str, not {type(value).__name__}", "give host:port")
+    return str(Address.parse(value, what="node"))
 
 
-def remove_member(node_id: object, change_id: bytes) -> Operation[None]:
-    return _change_members("remove", Op.MEMBER_REMOVE, node_id, change_id)
-
-
-def _change_members(verb: str, code: Op, node_id: object, change_id: bytes) -> Operation[None]:
+def change_members(node_id: object, add: bool, change_id: bytes) -> Operation[None]:
     """``change_id`` stays the same in every retry, so that the change is made once."""
-    address = arguments.member(node_id)
+    verb, code = ("add", Op.MEMBER_ADD) if add else ("remove", Op.MEMBER_REMOVE)
+    address = member(node_id)
     return Operation(f"members {verb} {address}", (int(code), address, change_id), nothing, changes=True)
 
 
 def transfer(to: object) -> Operation[None]:
-    address = "" if to is None else arguments.member(to)
+    address = "" if to is None else member(to)
     return Operation(f"transfer {address}".rstrip(), (int(Op.TRANSFER), address), nothing, changes=True)
 
 
-class LeaseListing:
-    """A listing of all live leases, page by page. Every raft leader can go on after the last name."""
+def leases(prefix: bytes, after: tuple[bytes, int]) -> Operation[Page[LeaseInfo]]:
+    """A page of live leases, by name and slot. Every raft leader can go on after the last name."""
 
-    def __init__(self, prefix: object) -> None:
-        self._prefix = arguments.prefix(prefix)
-        self._after = (b"", 0)
-        self.done = False
+    def read(reply: Reply) -> Page[LeaseInfo]:
+        rows, more, waiting = lease_page(reply)
+        last = (rows[-1].name.encode("ascii"), rows[-1].slot) if rows else after
+        # A generator, so that the caller's thread decodes the metadata.
+        return (row.info(*waiting.get(row.name, ())) for row in rows if row.live), last if more else None
 
-    def next_page(self) -> Operation[LeasePage]:
-        return Operation("leases", (int(Op.LEASES), self._prefix, *self._after, LEASES_PAGE_MAX), lease_page)
-
-    def take(self, page: LeasePage) -> list[LeaseInfo]:
-        """Return the live leases of a page, by name and slot. The next page starts after its last row."""
-        rows = page.rows
-        self.done = not page.more
-        if rows:
-            self._after = rows[-1].name.encode("ascii"), rows[-1].slot
-        return [row.info(*page.waiting.get(row.name, ())) for row in rows if row.live]
+    return Operation("leases", (int(Op.LEASES), prefix, *after, LEASES_PAGE_MAX), read)

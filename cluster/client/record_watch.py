@@ -6,16 +6,14 @@ from collections import deque
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.values import Record
-from tenure.cluster.client.watch import TaskWatch, ThreadWatch, WatchCursor, WatchRequest
+from tenure.cluster.client.watch import RecordItem
+from tenure.cluster.client.watch_requests import WatchRequest
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
-
-RecordItem = tuple[str, Record | None]
-"""A key and its record; None: the record was deleted."""
+from tenure.core.values import Record
 
 _GONE: Final = 2
 
@@ -51,6 +49,7 @@ class RecordListing:
         self._epoch = 0
         self.known = 0
         self.keys: set[str] = set()
+        self._given: set[str] = set()
 
     @property
     def done(self) -> bool:
@@ -70,41 +69,35 @@ class RecordListing:
         self.keys.update(key for key, _ in page.items)
         return page.items
 
-
-class RecordFilter:
-    """Leaves out what a listing gives again after it has started again."""
-
-    def __init__(self) -> None:
-        self._given: set[str] = set()
-
-    def new(self, items: list[tuple[str, Record]]) -> list[tuple[str, Record]]:
-        found = [item for item in items if item[0] not in self._given]
+    def take_new(self, page: RecordPage) -> list[tuple[str, Record]]:
+        """``take``, without what was given before the listing started again."""
+        found = [item for item in self.take(page) if item[0] not in self._given]
         self._given.update(key for key, _ in found)
         return found
 
 
-class RecordCursor(WatchCursor[RecordItem]):
+class RecordFeed:
     """First lists the records, then asks for changes. If the nodes do not know all changes any more, it lists them again.
 
     The versions that were handed out say what is new. So nothing is given twice, and a record that was deleted unseen is noticed.
     """
 
-    def __init__(self, client: Client, prefix: bytes) -> None:
-        super().__init__(client)
+    def __init__(self, dispatcher: Dispatcher, prefix: bytes) -> None:
+        self._dispatcher = dispatcher
         self._prefix = prefix
         self._listing: RecordListing | None = RecordListing(prefix)
         self._seen = 0
         self._page: deque[RecordItem] = deque()
         self._versions: dict[str, int] = {}
 
-    def _next_request(self) -> WatchRequest:
-        watch_id = self._client.dispatcher.new_id()
+    def next_call(self) -> WatchRequest:
+        watch_id = self._dispatcher.new_id()
         if self._listing is not None:
             operation = self._listing.next_page()
-            return WatchRequest(self._client.dispatcher, watch_id, operation.frame, operation.read)
-        return WatchRequest(self._client.dispatcher, watch_id, (int(Op.RECORD_WATCH), watch_id, self._prefix, self._seen), _changes)
+            return WatchRequest(self._dispatcher, watch_id, operation.frame, operation.read)
+        return WatchRequest(self._dispatcher, watch_id, (int(Op.RECORD_WATCH), watch_id, self._prefix, self._seen), _changes)
 
-    def _take(self) -> RecordItem | None:
+    def take(self) -> RecordItem | None:
         while self._page:
             item = key, record = self._page.popleft()
             if record is None:
@@ -115,15 +108,13 @@ class RecordCursor(WatchCursor[RecordItem]):
                 return item
         return None
 
-    def _arrived(self, page: Any) -> RecordItem | None:
-        if page is not None:
-            try:
-                self._store(page)
-            except BaseException:
-                # Ctrl-C: what is missing comes with the next listing.
-                self._listing = RecordListing(self._prefix)
-                raise
-        return self._take()
+    def store(self, page: Any) -> None:
+        try:
+            self._store(page)
+        except BaseException:
+            # Ctrl-C: what is missing comes with the next listing.
+            self._listing = RecordListing(self._prefix)
+            raise
 
     def _store(self, page: Any) -> None:
         listing = self._listing
@@ -147,15 +138,3 @@ def _changes(reply: Reply) -> tuple[int, int, list[RecordItem]]:
         (row[1].decode("ascii"), None) if len(row) == _GONE else _item(row[1], row[0], row[2], row[3]) for row in reply[3]
     ]
     return replies.number(reply, 1), replies.number(reply, 2), items
-
-
-class RecordWatch(RecordCursor, ThreadWatch[RecordItem]):
-    """Iterates over ``(key, record)``: first every record, then each change. ``Records.watch`` returns one.
-
-    ``record`` is None if it was deleted. If a record changes quickly, you may get only its newest value. The iteration ends when any thread
-    closes the watch. While no node can be reached, it waits. Close the watch, or use it in a ``with`` block.
-    """
-
-
-class AsyncRecordWatch(RecordCursor, TaskWatch[RecordItem]):
-    """``RecordWatch`` for the tasks of one event loop. Close it, or use it in an ``async with`` block."""

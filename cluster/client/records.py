@@ -1,95 +1,36 @@
-"""Records: small replicated values, and who may write them.
-
-The log decides whether a writer is fenced, never the client. A write keeps one id in every retry, so it is applied once at most.
-"""
+"""Records: small shared values, and who may write them."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Iterator
+from typing import Any
 
-from tenure.cluster.client import arguments, replies
-from tenure.cluster.client.client import AsyncVerbs, Client, Verbs, awaited
-from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.lease import AsyncLease, Handle, Lease
-from tenure.cluster.client.operations import Operation, VerbRequest
-from tenure.cluster.client.record_watch import AsyncRecordWatch, RecordFilter, RecordListing, RecordWatch
-from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.values import Record
-from tenure.cluster.errors import CoordinationError, LossReason, UsageError
-from tenure.cluster.protocol.codes import Op, Status
-
-T = TypeVar("T")
-
-_NO_LEASE: Final = (b"", 0)
+from tenure.cluster.client import arguments
+from tenure.cluster.client.lease import AsyncLease, Lease, LeaseBase
+from tenure.cluster.client.lease_state import LeaseState
+from tenure.cluster.client.watch import AsyncRecordWatch, RecordWatch
+from tenure.cluster.errors import LossReason, UsageError
+from tenure.core.backend import Write
+from tenure.core.runtime.call_loop import Call
+from tenure.core.values import Record
+from tenure.core.verbs import AsyncVerbs, Verbs, VerbsBase, awaited, iterated
 
 
-class WriteRequest(VerbRequest):
-    """One write. A retry also carries ``known``, the newest number that this client had seen before the write."""
-
-    def __init__(self, dispatcher: Dispatcher, operation: Operation[Any], timeout_s: float) -> None:
-        super().__init__(dispatcher, operation, timeout_s)
-        # Both kinds of writes end with the writer's name, its token, and the version that it expects.
-        self._writer = operation.frame[-3:]
-        # The write gets a larger version than every number that the cluster gave out before.
-        self._known = max(dispatcher.newest_number, self._writer[1], self._writer[2] or 0)
-
-    def operation(self, now: float) -> Sequence[Any]:
-        return (*super().operation(now), self._known if self.unknown else None)
-
-    def on_reply(self, reply: Reply, base: float) -> None:
-        if reply[0] == Status.OK:
-            _note_number(self._dispatcher, reply)
-            super().on_reply(reply, base)
-        else:
-            self.finish(None, self._refusal(reply))
-
-    def _refusal(self, reply: Reply) -> CoordinationError:
-        status = reply[0]
-        name, token, expected = self._writer
-        if status == Status.FENCED and type(reply[1]) is bytes:
-            return replies.fenced(self.about, reply[1].decode("ascii"), name.decode("ascii"), token)
-        if status == Status.VERSION_DIFFERS:
-            return replies.version_differs(self.about, expected, replies.number(reply, 1))
-        if status == Status.FORGOTTEN:
-            return replies.forgotten(self.about)
-        return replies.refusal(reply, self.about)
-
-    def on_deadline(self, unknown: bool) -> float | None:
-        trouble = self._dispatcher.trouble_of(self)
-        self.finish(None, replies.unwritten(self.about, self._timeout_s, trouble, applied_unknown=unknown))
-        return None
+def _write(verbs: VerbsBase, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object) -> Call[Any]:
+    backend, timeout_s = verbs._open("delete" if value is None else "put", timeout)
+    write = Write(arguments.name(key, "key"), value, _writer(lease), arguments.expected_version(expected_version))
+    return backend.write_record(write, timeout_s)
 
 
-def _note_number(dispatcher: Dispatcher, reply: Reply) -> None:
-    dispatcher.newest_number = max(dispatcher.newest_number, replies.number(reply, 1))
-
-
-def _write(
-    client: Client,
-    verb: str,
-    code: Op,
-    key: object,
-    values: tuple[bytes, ...],
-    lease: object,
-    expected_version: object,
-    read: Callable[[Reply], T],
-) -> Operation[T]:
-    checked = arguments.name(key, "key")
-    frame = (int(code), client.dispatcher.new_id(), checked, *values, *_writer(lease), arguments.expected_version(expected_version))
-    return Operation(f"{verb} {key!r}", frame, read, changes=True, request=WriteRequest)
-
-
-def _writer(lease: object) -> tuple[bytes, int]:
-    """The name and token that a write carries."""
+def _writer(lease: object) -> LeaseState | None:
     if lease is None:
-        return _NO_LEASE
-    if not isinstance(lease, Handle):
+        return None
+    if not isinstance(lease, LeaseBase):
         raise UsageError(f"lease must be one lease or None, not {type(lease).__name__}", "give what acquire() returned")
-    if lease._state.reason == LossReason.EXPORTED:
-        # The token is live, but another process may have it.
+    if lease._state.over() and lease._state.reason in (LossReason.EXPORTED, LossReason.PROCESS_FORKED):
+        # The token is live, but another process has it.
         lease.check()
-    return lease.name.encode("ascii"), lease.token
+    return lease._state
 
 
 class Records(Verbs):
@@ -112,17 +53,8 @@ class Records(Verbs):
         Raises:
             UsageError, Unavailable, ProtocolError. Nothing was changed.
         """
-        client = self._client
-
-        def read(reply: Reply) -> Record | None:
-            _note_number(client.dispatcher, reply)
-            if len(reply) == 2:
-                return None
-            if type(reply[4]) is not bytes:
-                raise ValueError("not a record")
-            return Record(reply[4], replies.number(reply, 2), replies.number(reply, 3) or None)
-
-        return self._ask(Operation(f"get {key!r}", (int(Op.RECORD_GET), arguments.name(key, "key")), read), timeout)
+        backend, timeout_s = self._open("get", timeout)
+        return self._run(backend.read_record(arguments.name(key, "key"), timeout_s))
 
     def put(
         self,
@@ -138,12 +70,12 @@ class Records(Verbs):
         Args:
             key: the record's key.
             value: 0 to 65,536 bytes.
-            lease: the lease under which you write. The raft log checks its token. None works only for a record that is bound to no name.
+            lease: the lease under which you write. The backend checks its token. None works only for a record that is bound to no name.
             expected_version: write only if the record has this version. 0: only if it does not exist. None: in any case.
             timeout: seconds to find out what happened. None: the coordinator's.
 
         Returns:
-            The record as written. Its version is larger than every earlier version and token, also of other keys.
+            The record as written. Its version is larger than the key's earlier ones.
 
         Raises:
             FencedError: the record is bound to another name, or the lease's token is no longer live. Nothing was changed.
@@ -153,12 +85,8 @@ class Records(Verbs):
                 again.
             UsageError: a bad argument, or a closed coordinator. Nothing was sent.
         """
-        data = arguments.record_value(value)
-
-        def read(reply: Reply) -> Record:
-            return Record(data, replies.number(reply, 1), replies.number(reply, 2) or None)
-
-        return self._ask(_write(self._client, "put", Op.RECORD_PUT, key, (data,), lease, expected_version, read), timeout)
+        written: Call[Record] = _write(self, key, arguments.record_value(value), lease, expected_version, timeout)
+        return self._run(written)
 
     def delete(
         self,
@@ -173,12 +101,8 @@ class Records(Verbs):
         Returns:
             Whether the record existed.
         """
-
-        def read(reply: Reply) -> bool:
-            return replies.number(reply, 1) > 0
-
-        return self._ask(_write(self._client, "delete", Op.RECORD_DELETE, key, (), lease, expected_version, read), timeout)
-
+        existed: Call[bool] = _write(self, key, None, lease, expected_version, timeout)
+        return self._run(existed)
 
     def list(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> Iterator[tuple[str, Record]]:
         """Iterate over ``(key, record)`` of all records whose keys begin with ``prefix``, in no particular order.
@@ -186,22 +110,16 @@ class Records(Verbs):
         A record that exists all the time is listed once. You see every write that was answered before this call, and perhaps later ones:
         each page of up to 1,000 records is a snapshot of its own. ``timeout`` is for each page. Errors as in ``get``.
         """
-        listing, timeout_s = RecordListing(arguments.prefix(prefix)), self._client.timeout(timeout)
-        self._client.check_open("list")
-        return self._list(listing, timeout_s)
-
-    def _list(self, listing: RecordListing, timeout_s: float) -> Iterator[tuple[str, Record]]:
-        given = RecordFilter()
-        while not listing.done:
-            yield from given.new(listing.take(self._client.ask(listing.next_page(), timeout_s)))
+        checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("list", timeout)
+        return self._list(lambda cursor: backend.records(checked, cursor, timeout_s))
 
     def watch(self, prefix: str = "") -> RecordWatch:
         """Follow all records whose keys begin with ``prefix``: first those that exist, then each change.
 
         Iterate over the returned watch, and close it. Raises UsageError for a bad ``prefix`` or a closed coordinator.
         """
-        self._client.check_open("watch")
-        return RecordWatch(self._client, arguments.prefix(prefix))
+        backend, _ = self._open("watch", None)
+        return RecordWatch(backend, backend.record_feed(arguments.prefix(prefix)))
 
 
 class AsyncRecords(AsyncVerbs):
@@ -213,20 +131,9 @@ class AsyncRecords(AsyncVerbs):
     get = awaited(Records.get)
     put = awaited(Records.put)
     delete = awaited(Records.delete)
-
-    def list(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> AsyncIterator[tuple[str, Record]]:
-        """See ``Records.list``; for ``async for``."""
-        listing, timeout_s = RecordListing(arguments.prefix(prefix)), self._client.timeout(timeout)
-        self._client.check_open("list")
-        return self._list(listing, timeout_s)
-
-    async def _list(self, listing: RecordListing, timeout_s: float) -> AsyncIterator[tuple[str, Record]]:
-        given = RecordFilter()
-        while not listing.done:
-            for item in given.new(listing.take(await self._client.ask_async(listing.next_page(), timeout_s))):
-                yield item
+    list = iterated(Records.list)
 
     def watch(self, prefix: str = "") -> AsyncRecordWatch:
         """See ``Records.watch``: ``async for key, record in coordinator.records.watch("config/")``."""
-        self._client.check_open("watch")
-        return AsyncRecordWatch(self._client, arguments.prefix(prefix))
+        backend, _ = self._open("watch", None)
+        return AsyncRecordWatch(backend, backend.record_feed(arguments.prefix(prefix)))

@@ -24,8 +24,8 @@ from tenure.cluster.client.lease_state import RENEW_AT, TIMED_OUT, LeaseState, c
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.request import Request
 from tenure.cluster.errors import CoordinationError, LossReason
-from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -129,8 +129,8 @@ class Session:
         self._joining: list[Joiner] = []
         self._open: OpenSessionRequest | None = None
         self._renewal: RenewSessionRequest | None = None
-        self._timer: Handle | None = None
-        self._loss_timer: Handle | None = None
+        self._timer: Timer | None = None
+        self._loss_timer: Timer | None = None
         self._loss_at = 0.0
         self._checks = 0
         self._next_deadline = 0.0
@@ -432,6 +432,9 @@ class Sessions(LinkListener):
     def end_all(self, reason: LossReason) -> None:
         for session in self.all():
             session.end(reason)
+
+    def stopping(self) -> None:
+        self.end_all(LossReason.CLOSING)
 
     def catch_up(self) -> None:
         for session in self.all():

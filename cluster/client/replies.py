@@ -7,14 +7,10 @@ from typing import Any, NamedTuple
 
 from tenure.cluster.errors import (
     CoordinationError,
-    FencedError,
     Indeterminate,
-    LeaseLostError,
-    LossReason,
     ProtocolError,
     Unavailable,
     UsageError,
-    VersionConflictError,
 )
 from tenure.cluster.protocol.codes import Limit, Status
 
@@ -87,7 +83,7 @@ def number(reply: Reply, at: int) -> int:
 
 def _answered(error: CoordinationError) -> CoordinationError:
     """Mark an error that is no outage, although it has the same type: the raft group replied."""
-    error._answered = True
+    error.answered = True
     return error
 
 
@@ -143,28 +139,6 @@ def unanswered(
     )
 
 
-def fenced(about: str, bound: str, name: str, token: int) -> FencedError:
-    """The error for a write that the raft log refused.
-
-    Args:
-        about: the verb and the key.
-        bound: the name that the record is bound to, or empty.
-        name, token: of the writer's lease, or empty and 0.
-    """
-    if bound and bound != name:
-        writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
-        return FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
-    return FencedError(
-        f"{about}: token {token} is not a live one of {name!r}", "stop this work: its lease is over, and another may hold the name"
-    )
-
-
-def version_differs(about: str, expected: int, found: int) -> VersionConflictError:
-    wanted = f"version {expected} was expected" if expected else "it was expected not to exist"
-    is_now = f"it has version {found}" if found else "it does not exist"
-    return VersionConflictError(f"{about}: {wanted}, and {is_now}", "read it, and decide again")
-
-
 _READ_IT = "read the record to see; a version that you expect makes a second write harmless"
 
 
@@ -176,40 +150,6 @@ def unwritten(about: str, timeout_s: float, trouble: Trouble, *, applied_unknown
     """The error for a write of a record whose time is over."""
     error = unanswered(about, timeout_s, trouble, applied_unknown=applied_unknown, undone=False)
     return Indeterminate(error.detail, _READ_IT) if isinstance(error, Indeterminate) else error
-
-
-def closing(about: str, *, applied_unknown: bool = False) -> CoordinationError:
-    if applied_unknown:
-        return Indeterminate(
-            f"{about}: the coordinator was closed before an answer came",
-            "the lease, if any, runs out by itself",
-            retryable=False,
-        )
-    return Unavailable(f"{about}: the coordinator is being closed", "it did not happen", retryable=False)
-
-
-_LOST = {
-    LossReason.EXPIRED: "its time passed, and nothing was renewing it",
-    LossReason.UNREACHABLE: "its time passed, and no renewal reached the raft leader",
-    LossReason.PAUSED: "its time passed while this process stood still",
-    LossReason.SESSION_ENDED: "its session ended before a renewal arrived",
-    LossReason.NOT_HELD: "the raft group does not know it any more",
-    LossReason.REVOKED: "an operator revoked it",
-    LossReason.CLOSING: "the coordinator is being closed",
-    LossReason.CLUSTER_CHANGED: "the nodes serve another cluster now",
-    LossReason.PROCESS_FORKED: "this process was forked from its holder",
-    LossReason.RELEASED: "it was released",
-    LossReason.EXPORTED: "it was handed over, and another may have resumed it",
-}
-
-
-def lost(name: str, token: int, reason: LossReason, known: str) -> LeaseLostError:
-    """Return the error for a lease that is over. ``known``: see ``LostEvent.detail``."""
-    return LeaseLostError(
-        f"the lease on {name!r} (token {token}) is over: {_LOST[reason]}{known and f' ({known})'}",
-        "stop the work that it protects; another may hold the name",
-        reason=reason,
-    )
 
 
 def unreachable(endpoints: Sequence[str], timeout_s: float, trouble: Trouble) -> CoordinationError:

@@ -8,7 +8,7 @@ from typing import Any
 
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.results import Awaited
-from tenure.cluster.platform.ports import Handle
+from tenure.core.runtime.env import Timer
 
 
 class RequestState(IntEnum):
@@ -48,7 +48,7 @@ class Request(Awaited):
     sent_at = 0.0
     sent_bytes = 0
     state = RequestState.NEW
-    timer: Handle | None = None
+    timer: Timer | None = None
     tries = 0
     reached = ""
     asked_among: dict[int, Any] = {}  # noqa: RUF012  (replaced, never changed)

@@ -17,12 +17,12 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from tenure.cluster._wire import is_valid_name
-from tenure.cluster.client import arguments, operations
-from tenure.cluster.client.client import AsyncVerbs, Clients, Verbs
+from tenure.cluster.client import arguments
 from tenure.cluster.client.records import AsyncRecords, Records
 from tenure.cluster.client.steps import settled, without_loop
-from tenure.cluster.client.values import Record
 from tenure.cluster.errors import UsageError, VersionConflictError
+from tenure.core.values import Record
+from tenure.core.verbs import AsyncVerbs, Backends, Verbs
 
 Outcome = Literal["completed", "failed"]
 RUNS_KEPT: Final = 20
@@ -179,15 +179,15 @@ def _ms(moment: datetime) -> int:
 
 async def _state(verbs: Schedules | AsyncSchedules, name: str, timeout: arguments.Seconds | None) -> ScheduleState:
     get = partial(verbs._records.get, timeout=timeout)
-    holder = operations.state(name, True, verbs._client.dispatcher.wall)
+    backend, timeout_s = verbs._open("schedules", timeout)
     wanted = Control.read(name, await settled(get(control_key(name))))
     while True:
         log = await settled(get(log_key(name)))
-        leader = (await settled(verbs._ask(holder, timeout))).leader
+        leaders = (await settled(verbs._run(backend.state(arguments.name(name), True, timeout_s)))).leaders
         # A run may have begun or ended between the two.
         if log == await settled(get(log_key(name))):
             break
-    token = leader.token if leader is not None else 0
+    token = leaders[0].token if leaders else 0
     runs = tuple(
         replace(run, outcome="unknown") if run.outcome == "running" and run.token != token else run
         for run in RunLog.read(name, log).runs
@@ -216,7 +216,7 @@ async def _change(verbs: Schedules | AsyncSchedules, name: str, change: Change, 
     while True:
         newest = await settled(records.get(log_key(name), timeout=timeout))
         found = await settled(records.get(key, timeout=timeout))
-        wanted = change(Control.read(name, found), newest, round(verbs._client.dispatcher.wall() * 1000))
+        wanted = change(Control.read(name, found), newest, round(verbs._backend.loop.wall() * 1000))
         with contextlib.suppress(VersionConflictError):
             await settled(records.put(key, wanted.encode(), expected_version=found.version if found else 0, timeout=timeout))
             return
@@ -229,9 +229,9 @@ class Schedules(Verbs):
     those of a schedule.
     """
 
-    def __init__(self, clients: Clients) -> None:
-        super().__init__(clients)
-        self._records = Records(clients)
+    def __init__(self, backends: Backends) -> None:
+        super().__init__(backends)
+        self._records = Records(backends)
 
     def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """Whether the schedule is paused, and what ran when. A schedule that has never run has no runs."""
@@ -263,9 +263,9 @@ class Schedules(Verbs):
 class AsyncSchedules(AsyncVerbs):
     """The verbs of ``Schedules`` as coroutines."""
 
-    def __init__(self, clients: Clients) -> None:
-        super().__init__(clients)
-        self._records = AsyncRecords(clients)
+    def __init__(self, backends: Backends) -> None:
+        super().__init__(backends)
+        self._records = AsyncRecords(backends)
 
     async def state(self, name: str, *, timeout: arguments.Seconds | None = None) -> ScheduleState:
         """See ``Schedules.state``."""

@@ -1,19 +1,16 @@
-"""How a client ends: in steps, without a release under running work."""
+"""How a backend ends: in steps, without a release under running work."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
-from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.held_leases import HeldLeases
 from tenure.cluster.client.io_thread import ExitHook, IoThread, at_exit, forget_exit
-from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.results import ThreadWaiter
-from tenure.cluster.errors import LossReason
-from tenure.cluster.platform.ports import Handle
+from tenure.core.runtime.call_loop import CallLoop
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -26,23 +23,19 @@ IDLE_LOOK_S: Final = 1.0
 class Shutdown(ExitHook):
     """Ends one client.
 
-    It knows the client's parts and not the client itself: an application that forgets its client lets it be collected.
+    It knows the backend's parts and not the backend itself: an application that forgets its backend lets it be collected.
 
     Args:
-        io: the thread that belongs to this client and ends with it, if there is one.
+        io: the thread that belongs to this backend and ends with it, if there is one.
         at_close: called on the I/O thread once nothing is sent any more.
     """
 
-    def __init__(
-        self, sessions: Sessions, registrations: Registrations, io: IoThread | None, at_close: Callable[[], object] | None
-    ) -> None:
-        self._dispatcher: Dispatcher = sessions.dispatcher
-        self._held: HeldLeases = sessions.held
-        self._sessions = sessions
-        self._registrations = registrations
+    def __init__(self, loop: CallLoop, held: HeldLeases, io: IoThread[Any] | None, at_close: Callable[[], object] | None) -> None:
+        self._loop = loop
+        self._held = held
         self._io = io
         self._at_close = at_close
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._close_by = float("inf")
         self._on_stopped: list[Callable[[], object]] = []
         at_exit(self)
@@ -50,17 +43,17 @@ class Shutdown(ExitHook):
     # From any thread.
 
     def alive(self) -> bool:
-        """Whether the client can still answer."""
-        return not self._dispatcher.stopped and (self._io is None or self._io.alive)
+        """Whether the backend can still answer."""
+        return not self._loop.stopped and (self._io is None or self._io.alive)
 
     def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
-        """Start to close. ``done`` runs on the I/O thread when the client has stopped. Returns False if it has stopped already.
+        """Start to close. ``done`` runs on the I/O thread when the backend has stopped. Returns False if it has stopped already.
 
-        The client refuses new calls and sets ``lost`` for its holders, unless ``tell`` is False. It waits for them for at most ``limit_s``
+        The backend refuses new calls and sets ``lost`` for its holders, unless ``tell`` is False. It waits for them for at most ``limit_s``
         seconds, sends what is left to send, and stops. Leases that are still held then run out by themselves. If several callers close,
         the first limit to pass counts for all.
         """
-        return self.alive() and self._dispatcher.post(self._begin, limit_s, done, tell)
+        return self.alive() and self._loop.post(self._begin, limit_s, done, tell)
 
     def begin_and_end(self, limit_s: float) -> None:
         """Start to close, or go on with it, without waiting. The I/O thread ends itself."""
@@ -68,11 +61,11 @@ class Shutdown(ExitHook):
             self.end()
 
     def end(self) -> None:
-        """End the I/O thread, after the client has stopped."""
+        """End the I/O thread, after the backend has stopped."""
         forget_exit(self)
         if self._io is not None:
             # Other callers may still wait for the end or for a reply. They must hear of it before the loop ends.
-            self._dispatcher.post(self._stop)
+            self._loop.post(self._stop)
             self._io.stop()
 
     def leave(self) -> None:
@@ -82,63 +75,64 @@ class Shutdown(ExitHook):
             waiter.patience(EXIT_S)
 
     def end_when_idle(self) -> None:
-        """Nobody has the client any more. End it once it holds nothing and nothing is under way."""
-        if not self._dispatcher.forked:
-            self._dispatcher.post(self._look_whether_idle)
+        """Nobody has the backend any more. End it once it holds nothing and nothing is under way."""
+        if not self._loop.forked:
+            self._loop.post(self._look_whether_idle)
 
     # On the I/O thread.
 
     def _look_whether_idle(self) -> None:
-        if self._dispatcher.held or self._dispatcher.live:
-            self._dispatcher.call_later(IDLE_LOOK_S, self._look_whether_idle)
-        elif not self._dispatcher.closing:
+        if self._held.leases or self._loop.live:
+            self._loop.call_later(IDLE_LOOK_S, self._look_whether_idle)
+        elif not self._loop.closing:
             self.begin_and_end(0.0)
 
     def _begin(self, limit_s: float, done: Callable[[], object], tell: bool) -> None:
-        dispatcher = self._dispatcher
-        if dispatcher.stopped:
+        loop = self._loop
+        if loop.stopped:
             done()
             return
         self._on_stopped.append(done)
-        self._close_by = min(self._close_by, dispatcher.clock() + limit_s)
-        if dispatcher.closing:
+        self._close_by = min(self._close_by, loop.clock() + limit_s)
+        if loop.closing:
             return
-        dispatcher.closing = True
-        for call in list(dispatcher.open_calls):
+        loop.closing = True
+        for call in list(loop.open_calls):
             call.close()
-        self._registrations.end_all()
+        for listener in loop.listeners:
+            listener.closing()
         if tell:
             self._held.announce_close()
         self._step(0.0)
 
     def _step(self, flush_until: float) -> None:
         """Wait for the holders, then until ``flush_until`` for the requests that are under way, then stop."""
-        dispatcher, held = self._dispatcher, self._held
+        loop, held = self._loop, self._held
         self._timer = None
-        now = dispatcher.clock()
+        now = loop.clock()
         held.remove_ended()
         if not flush_until and (not held.leases or now >= self._close_by):
             if held.leases:
                 logger.warning("client.closed_with_leases count=%d: they run out by themselves", len(held.leases))
                 held.remove_all()
             flush_until = now + FLUSH_S
-        if flush_until and (not dispatcher.live or now >= flush_until):
+        if flush_until and (not loop.live or now >= flush_until):
             self._stop()
         else:
-            self._timer = dispatcher.call_later(CLOSE_POLL_S, self._step, flush_until)
+            self._timer = loop.call_later(CLOSE_POLL_S, self._step, flush_until)
 
     def _stop(self) -> None:
-        dispatcher = self._dispatcher
-        if dispatcher.stopped:
+        loop = self._loop
+        if loop.stopped:
             return
-        dispatcher.stopped = dispatcher.closing = True
+        loop.stopped = loop.closing = True
         if self._timer is not None:
             self._timer.cancel()
         self._held.announce_close()
         self._held.remove_all()
-        self._sessions.end_all(LossReason.CLOSING)
-        self._registrations.end_all()
-        dispatcher.stop()
+        for listener in loop.listeners:
+            listener.stopping()
+        loop.stop()
         if self._at_close is not None:
             try:
                 self._at_close()

@@ -1,184 +1,16 @@
-"""What verbs return: outcomes, and snapshots for people. A snapshot is never a reason to run."""
+"""Reads states, listings and the status out of replies."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from tenure.cluster.client.arguments import read_metadata
 from tenure.cluster.protocol.codes import RowFlag
 from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL
-
-
-@dataclass(frozen=True, slots=True)
-class Extended:
-    """The lease was extended, or would have lasted longer anyway. ``remaining``: seconds by this process's clock, rounded down to be
-    safe.
-    """
-
-    remaining: float
-
-
-@dataclass(frozen=True, slots=True)
-class NotHeld:
-    """The lease is over: it expired, was revoked, or was released. Nothing was changed."""
-
-
-@dataclass(frozen=True, slots=True)
-class Unknown:
-    """No answer came in time. The lease holds at least until its old deadline; try again before that."""
-
-
-ExtendOutcome = Extended | NotHeld | Unknown
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderInfo:
-    """One leader of a name.
-
-    Attributes:
-        node_id: the leader's name for people.
-        token: its fencing token.
-        slot: its slot in the name's group.
-        acquired_at: when it acquired the lease, by this machine's wall clock. For people only.
-        expires_in: seconds of cluster time until the lease ends, if it is not extended.
-    """
-
-    node_id: str
-    token: int
-    slot: int
-    acquired_at: datetime
-    expires_in: float
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderState:
-    """Who leads a name. ``full_name`` is the name as it is stored, which differs from ``name`` for tenants. ``waiters``: how many callers
-    wait. ``waiting``: the ``node_id`` of each, first in line first, at most 100.
-
-    ``"free"`` means that nobody leads. The name may still be occupied, by the ``min_lease_time`` of its last leader.
-    """
-
-    name: str
-    full_name: str
-    status: Literal["free", "held"]
-    leader: LeaderInfo | None
-    waiters: int
-    waiting: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderGroupState:
-    """All leaders of a name. ``max_leaders`` and ``available_slots`` are None while nobody holds the name: the holders bring the limit, and
-    the smallest one counts.
-
-    A slot whose holder ended within its ``min_lease_time`` has no leader and is not available either. ``waiters`` and ``waiting`` are as in
-    ``LeaderState``.
-    """
-
-    name: str
-    full_name: str
-    max_leaders: int | None
-    active_count: int
-    available_slots: int | None
-    leaders: tuple[LeaderInfo, ...]
-    waiters: int
-    waiting: tuple[str, ...] = ()
-
-
-WORKER_VERSION: Final = "worker_version"
-"""The key of a lease's or candidate's metadata that holds the release of its program."""
-
-
-def version_in(metadata: Mapping[str, Any]) -> str | None:
-    version = metadata.get(WORKER_VERSION)
-    return version if isinstance(version, str) else None
-
-
-@dataclass(frozen=True, slots=True)
-class LeaseInfo:
-    """One live lease. Durations are seconds of cluster time. ``session`` is 0 if the lease is not auto-extended.
-
-    ``waiters``: how many callers wait for the name. ``waiting``: the ``node_id`` of the first five in line.
-    """
-
-    name: str
-    slot: int
-    token: int
-    node_id: str
-    expires_in: float
-    age: float
-    lease_time: float
-    max_leaders: int
-    session: int
-    revoked: bool
-    metadata: Mapping[str, Any] = field(default_factory=dict)
-    waiters: int = 0
-    waiting: tuple[str, ...] = ()
-
-    @property
-    def worker_version(self) -> str | None:
-        """The release of the program that holds the lease. None if it does not say."""
-        return version_in(self.metadata)
-
-
-@dataclass(frozen=True, slots=True)
-class Record:
-    """A replicated value.
-
-    Attributes:
-        value: its bytes.
-        version: new and larger at every write. No version is used twice, not even by another key or after a deletion.
-        token: of the lease under which the record was written. None: it was written under none and is bound to no name.
-    """
-
-    value: bytes
-    version: int
-    token: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterStatus:
-    """The raft group as one node sees it. ``cluster_time`` is in seconds. ``members`` are as the node describes them. ``grants_in``:
-    seconds until the group grants leases again after a restore. ``ephemeral``: this node keeps nothing on disk.
-    ``format_level``: the level that the group writes.
-    """
-
-    cluster_id: str
-    node_id: str
-    role: str
-    term: int
-    leader: str | None
-    has_quorum: bool
-    members: tuple[Mapping[str, Any], ...]
-    commit_index: int
-    applied_index: int
-    cluster_time: float
-    grants_in: float = 0.0
-    ephemeral: bool = False
-    format_level: int = FIRST_FORMAT_LEVEL
-
-
-@dataclass(frozen=True, slots=True)
-class MemberInfo:
-    """One member of the raft group, as the raft leader sees it.
-
-    Attributes:
-        node_id: its advertised address.
-        role: ``"leader"`` or ``"follower"``. ``"joining"`` and ``"leaving"`` nodes are connected but do not count.
-        voter: whether the member counts for majorities. After losing its data it does not, until it has caught up.
-        connected: whether the raft leader is connected to it.
-        match_index, lag: how far its log is known to agree with the leader's, and by how many entries it is behind.
-    """
-
-    node_id: str
-    role: str
-    voter: bool
-    connected: bool
-    match_index: int
-    lag: int
+from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderInfo, LeaseInfo, MemberInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,12 +64,6 @@ def lease_rows(found: Any) -> list[Row]:
     if type(found) is not list:
         raise ValueError("not rows")
     return [Row.read(fields) for fields in found]
-
-
-def leader_state(name: str, reply: list[Any], wall_s: float) -> LeaderState:
-    live = [row for row in lease_rows(reply[2]) if row.live]
-    leader = min(live, key=lambda row: row.slot).leader(wall_s) if live else None
-    return LeaderState(name, name, "held" if live else "free", leader, int(reply[3]), _waiting(reply))
 
 
 def _waiting(reply: list[Any]) -> tuple[str, ...]:

@@ -1,67 +1,14 @@
-"""What a watch reports: events of leases, and gaps."""
+"""Reads the events of leases out of replies."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from tenure.cluster.client.arguments import read_metadata
-from tenure.cluster.client.values import version_in
-from tenure.cluster.protocol.codes import Event, Outcome
-
-EventKind = Literal["granted", "extended", "released", "expired", "revoked", "vacated"]
-
-
-@dataclass(frozen=True, slots=True)
-class LeaseEvent:
-    """What happened to one lease. The events of a raft group are numbered, and every node gives an event the same number.
-
-    Attributes:
-        sequence: the event's number, larger than that of every earlier event, also across a restore. You can resume a watch after it.
-        kind: ``"granted"``, ``"extended"`` (by hand, and only if you ask for it), ``"released"``, ``"expired"``, ``"revoked"``, or
-            ``"vacated"``: the ``min_lease_time`` after an early release has passed, and the slot is free.
-        name, slot, token, node_id: of the lease. ``node_id`` is the holder's name for people.
-        reason: for a release, how the action ended: ``"completed"``, ``"failed"``, ``"lost"``, ``"cancelled"``, ``"not_started"``;
-            ``"abandoned"``: the lease was granted to a caller that had given up; ``"process_ended"``: the holder's process died.
-            For a revocation ``"marked"``: the lease ends when its holder confirms, or at its deadline; or ``"forced"``: it ended at
-            once. Otherwise empty.
-        cluster_time: when it happened, in seconds of cluster time.
-        at: the same moment by the raft leader's wall clock, for people. None: the node that answered does not know it.
-        worker_version: for a grant, the release of the program that holds the lease, if it says so.
-    """
-
-    sequence: int
-    kind: EventKind
-    name: str
-    slot: int
-    token: int
-    node_id: str
-    reason: str = ""
-    cluster_time: float = 0.0
-    # Not every node knows it.
-    at: datetime | None = field(default=None, compare=False)
-    worker_version: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class WatchGap:
-    """The nodes no longer know some events, so you missed them. List the leases again with ``leases``.
-
-    A node keeps only the newest events. It also loses older ones when it loads a snapshot, and when the raft group is restored or formed
-    again.
-
-    Attributes:
-        after: the number of the last event that you got.
-        sequence: the watch continues after this number. It is smaller than ``after`` if the raft group never gave out that number.
-        kind: always ``"gap"``.
-    """
-
-    after: int
-    sequence: int
-    kind: Literal["gap"] = field(default="gap", init=False)
-
+from tenure.cluster.protocol.codes import Event
+from tenure.core.values import EventKind, LeaseEvent, Outcome, WatchGap, version_in
 
 _KINDS: Final[dict[int, EventKind]] = {
     Event.GRANTED: "granted",

@@ -11,8 +11,9 @@ from tenure.cluster.errors import UsageError
 from tenure.cluster.net.handshake import Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.ports import Env, Handle
+from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
+from tenure.core.runtime.env import Timer
 
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
@@ -36,7 +37,7 @@ class Dialer:
         self._misses = 0
         self.refused: Refused | None = None
         self._problem = ""
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._task: asyncio.Task[None] | None = None
         self._pending: HandshakeStream | None = None
 

@@ -32,13 +32,8 @@ from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.limits import (
-    FIRST_FORMAT_LEVEL,
-    FORMAT_LEVEL_MAX,
-    HANDSHAKE_MAX_BYTES,
-    NODE_ID_MAX_BYTES,
-    PROTOCOL_VERSION,
-)
+from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, FORMAT_LEVEL_MAX, HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
+from tenure.core.limits import NODE_ID_MAX_BYTES
 
 MAGIC: Final = "tenure"
 NONCE_BYTES: Final = 32

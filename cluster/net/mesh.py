@@ -24,10 +24,11 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.stream import OpenSockets, Stream
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.ports import Env, Handle, Hello, boot_of
+from tenure.cluster.platform.ports import Env, Hello, boot_of
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES, PEER_OUTPUT_BUFFER_MAX_BYTES
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX, ID_BYTES
+from tenure.core.runtime.env import Timer
 
 PING_INTERVAL_S: Final = 1.0
 PEER_UNHEARD_S: Final = 3.5
@@ -124,7 +125,7 @@ class Mesh(FrameSink):
         self.send_encoded = self._live.send_encoded
         self._open_sockets = OpenSockets()
         self._running = False
-        self._pinger: Handle | None = None
+        self._pinger: Timer | None = None
         self._next_ping = 0.0
 
     # -- ports.PeerNet

@@ -8,7 +8,8 @@ from typing import Final, cast
 
 from tenure.cluster.net.listener import open_listener
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.ports import Env, Handle, Listener
+from tenure.cluster.platform.ports import Env, Listener
+from tenure.core.runtime.env import Timer
 
 REQUEST_MAX_BYTES: Final = 8 << 10
 REQUEST_TIMEOUT_S: Final = 10.0
@@ -57,7 +58,7 @@ class Scrape(asyncio.Protocol):
     """One connection."""
 
     transport: asyncio.Transport
-    _timer: Handle
+    _timer: Timer
 
     def __init__(self, page: MetricsPage) -> None:
         self._page = page

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.cluster.net.handshake_stream import HandshakeStream
-from tenure.cluster.platform.ports import Env, Handle
+from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S, UNAUTHENTICATED_MAX
+from tenure.core.runtime.env import Timer
 
 # Enough for the two round trips of a handshake on a near network.
 GRACE_S: Final = 0.05
@@ -25,7 +26,7 @@ class PendingHandshakes:
     def __init__(self, env: Env) -> None:
         self._env = env
         self._since: dict[HandshakeStream, float] = {}
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
 
     def __len__(self) -> int:
         return len(self._since)

@@ -8,20 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import random
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.address import Address
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
-
-
-class Handle(Protocol):
-    """A timer that can be cancelled."""
-
-    def cancel(self) -> None: ...
+from tenure.core.runtime.env import Timers
 
 
 class Listener(Protocol):
@@ -69,29 +63,8 @@ class SyncThread(Protocol):
         """End the thread, and call no ``done`` any more. Returns False if it still writes after this time."""
 
 
-class Env(Protocol):
+class Env(Timers, Protocol):
     """The environment of a node or client. Times are in seconds. Call the methods on the thread of the event loop."""
-
-    def clock(self) -> float:
-        """Return a monotonic time that counts suspension (CLOCK_BOOTTIME on Linux)."""
-
-    def wall(self) -> float:
-        """Return seconds since 1970. Use it only for the first token and for people."""
-
-    @property
-    def random(self) -> random.Random: ...
-
-    def entropy(self, size: int) -> bytes:
-        """Return unpredictable bytes, for ids and nonces."""
-
-    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Handle:
-        """Call ``fn`` after ``delay_s`` by ``clock``. After a suspension this may be up to a minute late."""
-
-    def call_soon(self, fn: Callable[..., object], *args: object) -> Handle: ...
-    def call_from_thread(self, fn: Callable[..., object], *args: object) -> None:
-        """Like ``call_soon``, from any thread."""
-
-    def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]: ...
 
     async def listen(
         self,

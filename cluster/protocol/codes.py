@@ -92,17 +92,6 @@ class Limit(IntEnum):
     CANDIDATES_PER_NAME_MAX = 9
 
 
-class Outcome(IntEnum):
-    """How the action under a lease ended. Sent with the release."""
-
-    NOT_STARTED = 0
-    COMPLETED = 1
-    FAILED = 2
-    LOST = 3
-    CANCELLED = 4
-    PROCESS_ENDED = 5
-
-
 class Event(IntEnum):
     GRANTED = 1
     RELEASED = 2

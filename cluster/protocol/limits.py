@@ -1,4 +1,4 @@
-"""All limits.
+"""The limits of raft nodes. Those of arguments are in ``tenure.core.limits``.
 
 Those of the replicated format are compiled into the lease table: build it again after a change.
 """
@@ -13,18 +13,10 @@ FORMAT_LEVEL: Final = 1
 FORMAT_LEVEL_MAX: Final = 255
 
 # Of the replicated format: changing one needs a new format level.
-NAME_MAX_BYTES: Final = 255
-NODE_ID_MAX_BYTES: Final = 255
-METADATA_MAX_BYTES: Final = 4096
-ACQUIRE_ALL_MAX_NAMES: Final = 64
-LEASE_MIN_MS: Final = 100
-LEASE_MAX_MS: Final = 7 * 24 * 3600 * 1000
-MAX_LEADERS_MAX: Final = 1024
 SWEEP_MAX_PER_BATCH: Final = 1024
 LEASES_MAX: Final = 1 << 24
 LEASES_TEXT_MAX_BYTES: Final = 1 << 31
 SESSIONS_MAX: Final = 1 << 20
-RECORD_VALUE_MAX_BYTES: Final = 1 << 16
 RECORDS_MAX: Final = 1 << 20
 RECORDS_MAX_BYTES: Final = 1 << 26
 RECORD_WRITES_KEPT: Final = 1 << 16
@@ -33,7 +25,6 @@ CANDIDATES_PER_NAME_MAX: Final = 1024
 CANDIDATES_MAX: Final = 1 << 16
 CANDIDATES_MAX_BYTES: Final = 1 << 26
 STAMP_MAX_MS: Final = 1 << 53
-TOKEN_MAX: Final = (1 << 53) - 1
 # More events than will ever happen.
 EVENT_MAX: Final = 1 << 62
 WALL_MAX_MS: Final = (1 << 32) * 1000 - 1
@@ -44,8 +35,6 @@ TOKENS_PER_SECOND_BITS: Final = 21
 CLIENT_KEY_BYTES: Final = 8
 # Lists and mappings inside each other.
 METADATA_DEPTH_MAX: Final = 32
-# A part of the metadata.
-WORKER_VERSION_MAX_BYTES: Final = 64
 
 # Of one node.
 FRAME_MAX_BYTES: Final = 1 << 20
@@ -63,10 +52,6 @@ CLIENTS_OUTPUT_MAX_BYTES: Final = 64 << 20
 CLIENTS_INPUT_MAX_BYTES: Final = 48 << 20
 CONNECTIONS_MAX: Final = 10_000
 UNAUTHENTICATED_MAX: Final = 1_000
-WAIT_MAX_S: Final = 30 * 24 * 3600
-SCHEDULE_EVERY_MIN_MS: Final = 100
-SCHEDULE_EVERY_MAX_MS: Final = 366 * 24 * 3600 * 1000
-SCHEDULE_JITTER_MAX_MS: Final = 24 * 3600 * 1000
 REQUESTS_QUEUED_MAX: Final = 262_144
 WAITERS_MAX: Final = 100_000
 # Names of those who wait in line, in the state of a name and for each name in a listing.
@@ -108,4 +93,3 @@ MEMBERS_MAX: Final = 15
 ELECTION_TIMEOUT_MIN_S: Final = 0.3
 ELECTION_TIMEOUT_MAX_S: Final = 0.6
 HEARTBEAT_S: Final = 0.075
-CLOCK_DRIFT: Final = 0.01

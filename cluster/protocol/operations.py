@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from typing import Any, Final, Literal, NamedTuple
 
-from tenure.cluster.protocol.codes import Op, Outcome
+from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import (
     CANDIDATE_INFO_MAX_BYTES,
     CANDIDATES_PER_NAME_MAX,
     FIRST_FORMAT_LEVEL,
     FORMAT_LEVEL_MAX,
+    WALL_MAX_MS,
+)
+from tenure.core.limits import (
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,
@@ -21,8 +24,8 @@ from tenure.cluster.protocol.limits import (
     NAME_MAX_BYTES,
     NODE_ID_MAX_BYTES,
     RECORD_VALUE_MAX_BYTES,
-    WALL_MAX_MS,
 )
+from tenure.core.values import Outcome
 
 UINT_MAX: Final = (1 << 64) - 1
 ID_BYTES: Final = 16

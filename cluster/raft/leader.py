@@ -10,7 +10,6 @@ from typing import Any
 
 from tenure.cluster._peer import ReplicationFields
 from tenure.cluster.platform.ports import Hello
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import APPEND_MAX_BYTES, APPEND_MAX_ENTRIES, APPENDS_IN_FLIGHT_MAX, ENTRY_MAX_BYTES
 from tenure.cluster.raft.formats import RESERVED, is_member_list
@@ -21,6 +20,7 @@ from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import SnapshotSender
 from tenure.cluster.storage import Entry
+from tenure.core.limits import CLOCK_DRIFT
 
 logger = logging.getLogger(__name__)
 

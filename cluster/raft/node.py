@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from tenure.cluster._peer import OrdinaryPath
 from tenure.cluster.platform.compiled import Reference
-from tenure.cluster.platform.ports import Env, Handle, Hello, PeerNetwork, StateMachine
+from tenure.cluster.platform.ports import Env, Hello, PeerNetwork, StateMachine
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft import snapshots
@@ -30,6 +30,7 @@ from tenure.cluster.raft.snapshots import Compaction, SnapshotReceiver, Snapshot
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.journal import Journal
 from tenure.cluster.storage.segments import SegmentLog
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class RaftNode:
         self._fatal = fatal
         self._announced: tuple[bool, int, str | None] = (False, 0, None)
         self._started = False
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._timer_at = inf
         self._late_rounds = self._pauses = 0
         self._pause_s = 0.0

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.cluster._peer import RuntimeFields
-from tenure.cluster.platform.ports import Env, Handle, PeerNetwork, StateMachine
+from tenure.cluster.platform.ports import Env, PeerNetwork, StateMachine
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.storage import Storage
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ class Runtime(RuntimeFields):
     def soon(self, call: Callable[..., None], *args: Any) -> None:
         self.env.call_soon(self.guard, call, *args)
 
-    def later(self, delay_s: float, call: Callable[..., None], *args: Any) -> Handle:
+    def later(self, delay_s: float, call: Callable[..., None], *args: Any) -> Timer:
         return self.env.call_later(delay_s, self.guard, call, *args)
 
     def guard(self, call: Callable[..., None], *args: Any) -> None:

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.cluster.backup import ID_BYTES, Backup, encode
-from tenure.cluster.platform.ports import Content, Env, Handle
+from tenure.cluster.platform.ports import Content, Env
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import replies
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ class Backups:
         self._describe = describe
         self._id = b""
         self._data: bytes | None = None
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._fetched_at = 0.0
         self._waiting: Reply | None = None
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.context import ServerContext
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ class LevelRaiser:
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
 
     def check(self) -> None:
         """Write batches at the group's level, and propose a higher one if every member is connected and reads it."""

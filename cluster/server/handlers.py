@@ -10,7 +10,7 @@ from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op, Outcome, Status
+from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     CANDIDATE_REPLIES_UNSENT_MAX_BYTES,
     LEASES_PAGE_MAX,
@@ -23,6 +23,7 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.core.values import Outcome
 
 logger = logging.getLogger(__name__)
 

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tenure.cluster.protocol.codec import pack
-from tenure.cluster.protocol.codes import Event, Outcome, RowFlag
+from tenure.cluster.protocol.codes import Event, RowFlag
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.replies import events_of
+from tenure.core.values import Outcome
 
 # Of the newest events, at each look: some 3,000 batches.
 LOOK_BACK_MAX_BYTES: Final = 1 << 20

@@ -11,7 +11,6 @@ from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     LEASES_PAGE_MAX,
-    MAX_LEADERS_MAX,
     PAGES_QUEUED_MAX,
     SESSIONS_PER_CONNECTION_MAX,
     SESSIONS_SERVED_MAX,
@@ -28,6 +27,7 @@ from tenure.cluster.server.handlers import GROUP_OPS, CandidateHandler, EndedCli
 from tenure.cluster.server.validation import fault, is_uint
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.core.limits import MAX_LEADERS_MAX
 
 # If the table still sorts its leases after this long, the client gets an empty page and asks again. Millions take longer than it waits.
 SORT_WAIT_S: Final = 0.05

@@ -10,7 +10,7 @@ from tenure.cluster._wire import OrdinaryBatches, ServerFields
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
-from tenure.cluster.platform.ports import Connection, Content, Env, Handle, Hello, ReplicatedLog, Welcome
+from tenure.cluster.platform.ports import Connection, Content, Env, Hello, ReplicatedLog, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
@@ -26,6 +26,7 @@ from tenure.cluster.server.format_level import LevelRaiser
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ class Server(ServerFields, ServerContext):
         self._new_cluster_id = new_cluster_id
         self._peers_wall_s = peers_wall_s
         self._opening = 0
-        self._sweep_timer: Handle | None = None
+        self._sweep_timer: Timer | None = None
         self._sweep_ms = 0
         self._closed = False
         self._members_push = b""

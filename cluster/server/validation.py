@@ -6,8 +6,8 @@ from typing import Any
 
 from tenure.cluster._wire import is_valid_name
 from tenure.cluster.protocol.codes import Op
-from tenure.cluster.protocol.limits import ACQUIRE_ALL_MAX_NAMES
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS, NOT_FOR_CLIENTS, UINT_MAX, Field
+from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
 
 
 def is_uint(value: Any) -> bool:

@@ -8,19 +8,14 @@ from typing import Any
 
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import (
-    MAX_LEADERS_MAX,
-    REFUSALS_QUEUED_MAX_BYTES,
-    WAITER_UNHEARD_S,
-    WAITERS_MAX,
-    WAITERS_MAX_BYTES,
-)
+from tenure.cluster.protocol.limits import REFUSALS_QUEUED_MAX_BYTES, WAITER_UNHEARD_S, WAITERS_MAX, WAITERS_MAX_BYTES
 from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Answered
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.wait_queues import Waiter, WaitQueues
+from tenure.core.limits import MAX_LEADERS_MAX
 
 TICK_S = 0.001
 

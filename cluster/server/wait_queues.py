@@ -14,8 +14,9 @@ from itertools import islice
 from typing import Any, Final, Protocol
 
 from tenure.cluster._wire import WaitQueuesFields
-from tenure.cluster.platform.ports import Env, Handle
+from tenure.cluster.platform.ports import Env
 from tenure.cluster.server.batcher import SLICE_S
+from tenure.core.runtime.env import Timer
 
 # Memory for each name that a waiter waits for: its place, and the name's queue.
 WAITER_COST_BYTES: Final = 512
@@ -49,7 +50,7 @@ class Waiter:
     heard: int = 0
     client_id: bytes = b""
     node_id: bytes = b""
-    timer: Handle | None = field(default=None, repr=False)
+    timer: Timer | None = field(default=None, repr=False)
 
     @property
     def weight(self) -> int:
@@ -83,7 +84,7 @@ class WaitQueues(WaitQueuesFields):
         self._waited = waited
         # Ordered dictionaries: a waiter leaves the middle of a long queue in constant time.
         self._queues: dict[bytes, OrderedDict[Waiter, None]] = {}
-        self._timers: dict[bytes, Handle] = {}
+        self._timers: dict[bytes, Timer] = {}
         self._of_connection: dict[int, dict[bytes, Waiter]] = {}
         # How the last lease of each name ended.
         self._ends: dict[bytes, list[Any]] = {}

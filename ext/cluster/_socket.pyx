@@ -4,10 +4,9 @@
 Each method runs to its end without giving up the interpreter, but for the wait in ``ask``. So no other thread and no signal handler ever
 finds the socket half used. Only Linux has what this needs (epoll).
 
-And two system calls: ``open_process``, which some builds of Python lack, and ``read_boot_clock``, which every request needs several times.
+And one system call, ``open_process``, which some builds of Python lack.
 """
 
-cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_SetFromErrno
 from libc.errno cimport EAGAIN, EINTR, errno
@@ -21,7 +20,6 @@ cdef extern from *:
     #include <fcntl.h>
     #include <poll.h>
     #include <sys/socket.h>
-    #include <time.h>
     #include <unistd.h>
     #ifdef __linux__
     #include <sys/epoll.h>
@@ -41,13 +39,6 @@ cdef extern from *:
     static int new_poller(void) { errno = ENOSYS; return -1; }
     static int watch(int poller, int fd, int first, int on) { return -1; }
     #endif
-    #ifndef CLOCK_BOOTTIME
-    #define CLOCK_BOOTTIME CLOCK_MONOTONIC
-    #endif
-    static double boot_seconds(void) {
-        struct timespec now;
-        return clock_gettime(CLOCK_BOOTTIME, &now) ? -1.0 : now.tv_sec + now.tv_nsec * 1e-9;
-    }
     static int copy_of(int fd) { return fcntl(fd, F_DUPFD_CLOEXEC, 0); }
     static int wait_readable(int fd, int timeout_ms) {
         struct pollfd polled = {.fd = fd, .events = POLLIN};
@@ -55,7 +46,6 @@ cdef extern from *:
     }
     """
     int pidfd_of(int process)
-    double boot_seconds()
     int new_poller()
     int watch(int poller, int fd, int first, int on)
     int copy_of(int fd)
@@ -194,15 +184,6 @@ cdef class SharedSocket:
             return PyBytes_FromStringAndSize(buffer + 4, size - 4)
         self._unread = PyBytes_FromStringAndSize(buffer, size)
         return b""
-
-
-@cython.binding(False)
-def read_boot_clock():
-    """See ``env.boot_clock``."""
-    cdef double now = boot_seconds()
-    if now == -1.0:
-        PyErr_SetFromErrno(OSError)
-    return now
 
 
 def open_process(int process) -> int:

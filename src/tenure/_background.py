@@ -17,6 +17,7 @@ from tenure._thread_pool import ThreadPool
 from tenure.cluster.client import IoThread
 from tenure.cluster.client.results import ThreadWaiter
 from tenure.cluster.platform.forks import PerProcess
+from tenure.core.runtime.env import LoopEnv
 
 T = TypeVar("T")
 
@@ -28,7 +29,7 @@ class Background:
     """The loop and the threads of this process, from the first run until the process ends."""
 
     def __init__(self) -> None:
-        self._io = IoThread("tenure-runs")
+        self._io = IoThread("tenure-runs", LoopEnv)
         # Each run, with a function that says whether it still waits for its name.
         self._live: dict[ThreadFuture[Any], Callable[[], bool]] = {}
         self._tasks: dict[ThreadFuture[Any], asyncio.Task[None]] = {}

@@ -14,8 +14,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.platform.forks import PerProcess
+from tenure.core.runtime.env import boot_clock
 
 log = logging.getLogger(__name__)
 

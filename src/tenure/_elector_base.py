@@ -17,11 +17,10 @@ from tenure.cluster.client import (
     LeaderState,
     Lease,
     arguments,
-    clock_of,
 )
-from tenure.cluster.client.values import WORKER_VERSION
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
+from tenure.core.values import WORKER_VERSION
 from tenure.listeners import ElectionListener, checked
 from tenure.options import ElectionOptions
 
@@ -67,7 +66,7 @@ class ElectorBase:
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
         # A test's own coordinator may have no clock, and a mock passes ``isinstance``.
-        clock = clock_of(self._coordinator) if issubclass(type(self._coordinator), Coordinator) else boot_clock
+        clock = self._coordinator.monotonic if issubclass(type(self._coordinator), Coordinator) else boot_clock
         self._listeners = Listeners(checked(listeners, history, metrics), clock)
 
     @property

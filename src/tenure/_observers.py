@@ -17,8 +17,8 @@ from typing import Any, Final
 from tenure._delivery_queue import queue_of
 from tenure._history import History
 from tenure.cluster.errors import LossReason
-from tenure.cluster.platform.env import entropy
 from tenure.context import AnyLease
+from tenure.core.runtime.env import entropy
 from tenure.listeners import ElectionEvent, ElectionListener
 
 log = logging.getLogger(__name__)

@@ -14,10 +14,11 @@ from tenure.cluster.cli.options import CLIENT, TIMEOUT, Option, Parser, open_coo
 from tenure.cluster.cli.output import background_stderr, printable
 from tenure.cluster.client import AsyncCoordinator, AsyncLease
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.protocol.limits import WAIT_MAX_S
 from tenure.context import current_lease
-from tenure.migration import AsyncMigrationGate, Failed, MigrationOutcome, Skipped, record_key
+from tenure.core.limits import WAIT_MAX_S
+from tenure.migration import AsyncMigrationGate, Failed, MigrationOutcome, record_key
 from tenure.options import ElectionOptions
+from tenure.results import Skipped
 
 DESCRIPTION = """
 Run COMMAND once in the life of the raft group, such as a database migration. Other calls with the same NAME wait, and exit with 0 when
@@ -101,7 +102,7 @@ class _CommandGate(AsyncMigrationGate):
     def _report(self, outcome: MigrationOutcome) -> int:
         if isinstance(outcome, Skipped):
             waited = f"{self._elector.options.wait_time:.10g}"
-            return complain(f"{outcome.id!r} is not done yet: others were at it for {waited} s", "try again later", EXIT_NOT_GRANTED)
+            return complain(f"{self._args.name!r} is not done yet: others ran it for {waited} s", "try again later", EXIT_NOT_GRANTED)
         if not isinstance(outcome, Failed):
             return 0
         if self._status is None:

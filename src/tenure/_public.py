@@ -39,8 +39,6 @@ from tenure.cluster.client import Unknown as Unknown
 from tenure.cluster.client import Watch as Watch
 from tenure.cluster.client import WatchGap as WatchGap
 from tenure.cluster.client import connect as connect
-from tenure.cluster.client.election.candidates import ElectionResult as ElectionResult
-from tenure.cluster.client.election.candidates import Strategy as Strategy
 from tenure.cluster.embedded import join as join
 from tenure.cluster.embedded import local as local
 from tenure.cluster.errors import AuthenticationError as AuthenticationError
@@ -60,6 +58,8 @@ from tenure.context import assert_leader as assert_leader
 from tenure.context import current_lease as current_lease
 from tenure.context import extend_lease as extend_lease
 from tenure.context import runs_unled as runs_unled
+from tenure.core.candidates import ElectionResult as ElectionResult
+from tenure.core.candidates import Strategy as Strategy
 from tenure.decorators import leader_only as leader_only
 from tenure.elector import LeaderElector as LeaderElector
 from tenure.elector import LeaderGroupElector as LeaderGroupElector

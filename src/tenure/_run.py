@@ -18,8 +18,8 @@ from typing import Final, Generic, TypeVar
 
 from tenure._observers import Listeners, RunReport
 from tenure.cluster.errors import Indeterminate, LeaseLostError, LossReason, NotLeaderError, Unavailable, UsageError
-from tenure.cluster.protocol.codes import Outcome
 from tenure.context import AnyLease
+from tenure.core.values import Outcome
 from tenure.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from tenure._extras import extra
 from tenure.cluster.client import arguments
 from tenure.cluster.errors import UsageError
-from tenure.cluster.protocol.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
+from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
 
 CatchUp = Literal["latest", "none", "all"]
 # The pause after an outage.

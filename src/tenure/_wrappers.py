@@ -45,7 +45,7 @@ class _DecoratedFunction:
 
         It is no outage if the raft group refuses for now, or if this process has closed its coordinator: others may hold the name.
         """
-        return self._mode == "raise" or (self._mode == "run_anyway" and (outage._answered or not outage.retryable))
+        return self._mode == "raise" or (self._mode == "run_anyway" and (outage.answered or not outage.retryable))
 
     def run(self) -> Function:
         run: Function = self.elector.run_if_leader_result if self.result else self.elector.run_if_leader

@@ -20,7 +20,7 @@ from tenure._run import Run
 from tenure.aio_elector import AsyncState
 from tenure.cluster.client import AsyncLease, arguments
 from tenure.cluster.errors import CoordinationError, UsageError
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tenure.listeners import ElectionListener
 from tenure.options import ElectionOptions
 

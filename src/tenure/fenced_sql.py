@@ -28,7 +28,7 @@ import re
 from typing import Final
 
 from tenure.cluster.errors import FencedError, UsageError
-from tenure.cluster.protocol.limits import NAME_MAX_BYTES
+from tenure.core.limits import NAME_MAX_BYTES
 
 COLUMN: Final = "fencing_token"
 TABLE: Final = "tenure_fences"

@@ -14,7 +14,7 @@ from typing import Final
 
 from tenure.cluster.client import AsyncLease, Lease
 from tenure.cluster.errors import FencedError, UsageError
-from tenure.cluster.protocol.limits import TOKEN_MAX
+from tenure.core.limits import TOKEN_MAX
 
 RESOURCES_MAX: Final = 100_000
 TOKEN_HEADER: Final = "Tenure-Token"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.env import default_node_id, entropy
+from tenure.core.runtime.env import default_node_id, entropy
 
 __all__ = ["composed", "host_and_pid", "random"]
 

@@ -12,13 +12,14 @@ from tenure import results
 from tenure._callables import check_async, check_returned, check_sync
 from tenure._elector_base import AnyCoordinator
 from tenure.aio_elector import AsyncLeaderElector
-from tenure.cluster.client import Record, arguments, clock_of
+from tenure.cluster.client import Record, arguments
 from tenure.cluster.client.steps import without_loop
 from tenure.cluster.errors import CoordinationError, LeaseLostError, UsageError
-from tenure.cluster.protocol.limits import NAME_MAX_BYTES
 from tenure.context import assert_leader
+from tenure.core.limits import NAME_MAX_BYTES
 from tenure.elector import LeaderElector
 from tenure.options import ElectionOptions, require_one_leader
+from tenure.results import Skipped
 
 _PREFIX: Final = "once/"
 
@@ -48,20 +49,6 @@ class AlreadyApplied:
 
 
 @dataclass(frozen=True, slots=True)
-class Skipped:
-    """Others were still at it when ``wait_time`` was over. The migration may be done later, or not at all.
-
-    Attributes:
-        id: of the migration.
-        holder: the node id of who ran it, for people; None where it is not known.
-    """
-
-    id: str
-    holder: str | None
-    applied: ClassVar[bool] = False
-
-
-@dataclass(frozen=True, slots=True)
 class Failed:
     """The migration failed, or nobody knows whether it is done. The next call tries again.
 
@@ -80,7 +67,6 @@ MigrationOutcome: TypeAlias = Migrated | AlreadyApplied | Skipped | Failed
 """How a migration ended, made for ``match``. ``outcome.applied``: whether the program may go on."""
 
 _OPTIONS = ElectionOptions(wait_time=600.0, auto_extend=True)
-
 
 
 class _Gate(ABC):
@@ -123,11 +109,11 @@ class _Gate(ABC):
         async def action() -> MigrationOutcome:
             if await applied():
                 return AlreadyApplied(id)
-            lease, clock = assert_leader(), clock_of(self._coordinator.blocking)
+            lease, clock = assert_leader(), self._coordinator.blocking.monotonic
             began = clock()
             await self._call(migrate)
             if is_applied is None:
-                await self._call(records.put, key, json.dumps({"done_by": lease.node_id}).encode(), lease=lease)
+                await self._call(records.put, key, record_value(lease.node_id), lease=lease)
             elif not await applied():
                 raise CoordinationError(
                     f"{id!r} ended, and is_applied() still says that it is not done", "let the migration write its marker"
@@ -139,14 +125,15 @@ class _Gate(ABC):
                 old_version = await version()
             if await applied():
                 return AlreadyApplied(id)
-            if is_applied is None and not self._allow_ephemeral and (await self._call(self._coordinator.status)).ephemeral:
+            needs_disk = is_applied is None and not self._allow_ephemeral and self._coordinator.promises.raft_group
+            if needs_disk and (await self._call(self._coordinator.status)).ephemeral:
                 raise UsageError(
                     f"the nodes are ephemeral: when they all restart, they forget that {id!r} is done",
                     "give them a data directory, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
                 )
             ended = await self._lead(self._name or id, action)
-            if isinstance(ended, results.Skipped):
-                return AlreadyApplied(id) if await applied() else Skipped(id, ended.holder)
+            if isinstance(ended, Skipped):
+                return AlreadyApplied(id) if await applied() else ended
             return _outcome(id, ended)
         except UsageError:
             raise
@@ -239,6 +226,11 @@ class AsyncMigrationGate(_Gate):
 
     async def _lead(self, name: str, action: Callable[[], Any]) -> results.RunResult[MigrationOutcome]:
         return await self._elector.run_if_leader_result(name, action)
+
+
+def record_value(node_id: str) -> bytes:
+    """Return what the record of a finished migration holds."""
+    return json.dumps({"done_by": node_id}).encode()
 
 
 def record_key(id: str) -> str:

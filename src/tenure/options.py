@@ -10,7 +10,6 @@ from typing import Final, Literal
 
 from tenure.cluster.client import arguments
 from tenure.cluster.errors import UsageError
-from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S
 
 log = logging.getLogger(__name__)
 
@@ -18,7 +17,7 @@ OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]
 
 # A shorter lease may expire during one change of the raft leader, although its holder is healthy.
-_LEASE_ADVISED_S: Final = 5 * ELECTION_TIMEOUT_MAX_S
+_LEASE_ADVISED_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)

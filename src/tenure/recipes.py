@@ -1,15 +1,8 @@
 """What services build from a lease again and again, ready to use."""
 
 from tenure.limit import AsyncLimit, Limit
-from tenure.migration import (
-    AlreadyApplied,
-    AsyncMigrationGate,
-    Failed,
-    Migrated,
-    MigrationGate,
-    MigrationOutcome,
-    Skipped,
-)
+from tenure.migration import AlreadyApplied, AsyncMigrationGate, Failed, Migrated, MigrationGate, MigrationOutcome
+from tenure.results import Skipped
 from tenure.supervisor import AsyncSupervisor, Supervisor
 
 __all__ = [

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, TypeVar
+from typing import ClassVar, Generic, TypeAlias, TypeVar
 
 from tenure.cluster.errors import CoordinationError, LossReason
 
@@ -34,10 +34,12 @@ class Skipped:
             elector was not elected, or its turn did not come. ``"unavailable"``: nobody answered, and ``failure_mode="skip"`` of a
             decorator skipped the run.
         holder: the node id of who held the name at the end, for people; None if it is not known.
+        applied: always False, for the outcomes of a ``MigrationGate``.
     """
 
     reason: str
     holder: str | None = None
+    applied: ClassVar[bool] = False
 
 
 @dataclass(frozen=True, slots=True)

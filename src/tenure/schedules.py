@@ -29,8 +29,7 @@ from tenure.cluster.client import Record, arguments, on_io_thread
 from tenure.cluster.client.schedules import Control, Outcome, RunLog, at, control_key, log_key
 from tenure.cluster.client.steps import settled, without_loop
 from tenure.cluster.errors import CoordinationError, UsageError
-from tenure.cluster.platform import wall_clock
-from tenure.cluster.platform.env import entropy
+from tenure.core.runtime.env import entropy
 from tenure.elector import LeaderElector
 from tenure.options import require_one_leader
 from tenure.results import ActionFailed, LeaseLost, RunResult, Skipped
@@ -140,8 +139,13 @@ class _ScheduleBase(ABC):
         self._ahead: int | None = None
         # The version of a request that must not be followed.
         self._void = 0
+        self._next_look = 0.0
         # The newest time that this process knows was run for. It still knows that when the raft group has forgotten.
         self._seen_ms: int | None = None
+
+    def _began_ms(self, number: int) -> int:
+        began: float = self._elector._coordinator.history_began(number)
+        return round(began * 1000)
 
     def _newest(self, record: Record | None) -> Record | None:
         """The record of the newest run that has begun."""
@@ -158,7 +162,7 @@ class _ScheduleBase(ABC):
         due = self._scheduled(record, Control.read(self._full_name, control), lease)
         if due is not None or control is None or not self._requested(record, control):
             return due
-        if lease is not None and wall_clock.begun_ms(control.version) != wall_clock.begun_ms(lease.token):
+        if lease is not None and self._began_ms(control.version) != self._began_ms(lease.token):
             # It came with a backup, and may have been followed since.
             self._void = control.version
             return None
@@ -183,8 +187,8 @@ class _ScheduleBase(ABC):
         if lease is None or due is None:
             return due
         # After a restore, the raft group does not know what was run for since the backup.
-        begun_ms = wall_clock.begun_ms(lease.token)
-        if record is not None and record.token is not None and wall_clock.begun_ms(record.token) == begun_ms:
+        begun_ms = self._began_ms(lease.token)
+        if record is not None and record.token is not None and self._began_ms(record.token) == begun_ms:
             # The same raft group knows the last run, so it does not matter when the group was formed.
             return due
         known = self._plan.due(last, now_ms, control.resumed_ms, begun_ms)
@@ -262,6 +266,10 @@ class _ScheduleBase(ABC):
     async def _step(self) -> None:
         """After a nap: run if a time is due, or else wake up if somebody asked for a run."""
         if self._nap_s() > 0:
+            now = self._elector._coordinator.monotonic()
+            if now < self._next_look:
+                return
+            self._next_look = now + self._coordinator.promises.poll_interval
             with contextlib.suppress(CoordinationError):
                 if self._requested(await self._get(self._key, ASIDE_S), await self._get(self._control_key, ASIDE_S)):
                     self._plan.wake(_now_ms())

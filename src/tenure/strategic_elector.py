@@ -13,13 +13,13 @@ from tenure._elector_base import AnyCoordinator, ElectorBase
 from tenure._run import Run
 from tenure.aio_elector import AsyncLeaderElector
 from tenure.cluster.client import AsyncLease, Candidacy, CandidateInfo, Lease, arguments
-from tenure.cluster.client.election import candidates
-from tenure.cluster.client.election.candidates import ElectionResult, Strategy
-from tenure.cluster.client.values import WORKER_VERSION
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.platform.forks import PerProcess
-from tenure.cluster.protocol.limits import LEASE_MAX_MS
+from tenure.core import candidates
+from tenure.core.candidates import ElectionResult, Strategy
+from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.runtime.env import boot_clock
+from tenure.core.values import WORKER_VERSION
 from tenure.elector import LeaderElector
 from tenure.listeners import ElectionListener
 from tenure.options import ElectionOptions, require_one_leader

@@ -13,9 +13,9 @@ from operator import itemgetter
 from typing import Final
 
 from tenure.cluster.client import CandidateInfo, Candidates
-from tenure.cluster.client.election.candidates import ElectionResult as ElectionResult
-from tenure.cluster.client.election.candidates import Strategy as Strategy
 from tenure.cluster.errors import UsageError
+from tenure.core.candidates import ElectionResult as ElectionResult
+from tenure.core.candidates import Strategy as Strategy
 from tenure.scorers import Scorer, is_scorer
 
 _HASH_BYTES: Final = 8

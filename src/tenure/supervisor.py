@@ -18,7 +18,7 @@ from tenure._elector_base import AnyCoordinator
 from tenure.aio_latch import AsyncLeaderLatch
 from tenure.cluster.client import LeaderGroupState, Record, arguments
 from tenure.cluster.errors import UsageError
-from tenure.cluster.protocol.limits import MAX_LEADERS_MAX
+from tenure.core.limits import MAX_LEADERS_MAX
 from tenure.latch import LeaderLatch
 from tenure.options import ElectionOptions, require_one_leader
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.cli import guard as guard_program
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import fill
 from tests.support import eventually
 

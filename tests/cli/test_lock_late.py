@@ -12,7 +12,7 @@ import pytest
 from tenure.cluster.cli import lock
 from tenure.cluster.client import AsyncLease
 from tenure.cluster.errors import LeaseLostError
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 
 
 class OverAtOnce:

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.platform.ports import Connection, Env, Handle, Hello, Welcome
+from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack, unpack_stream
 from tenure.cluster.protocol.codes import Op, Push, Status
+from tenure.core.runtime.env import Timer
 
 _HEADER = struct.Struct("<BBHIQq")
 LOOK_S = 0.01
@@ -195,7 +196,7 @@ class FakeCluster:
     def __post_init__(self) -> None:
         self._started = self.env.clock()
         self._dialling = 0
-        self._look_timer: Handle | None = None
+        self._look_timer: Timer | None = None
         self._looking = False
         self.up.update(self.addresses)
         self.lead(self.addresses[0])

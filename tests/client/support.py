@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from tenure.cluster.client import AsyncCoordinator, AsyncLease, Coordinator
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend, raft_of
 from tests.client.fake_cluster import FakeCluster
 from tests.lab.host import SimEnv
 from tests.lab.world import SimWorld
@@ -23,7 +23,7 @@ class World(SimWorld):
         self.machine = self.host("me")
         self.env = self.machine.env()
         self.cluster = FakeCluster(self.env)
-        self.coordinator = Coordinator(Client(self.cluster.connector(), env=self.env, node_id="me", timeout=timeout))
+        self.coordinator = Coordinator(RaftBackend(self.cluster.connector(), env=self.env, node_id="me", timeout=timeout))
 
     @property
     def aio(self) -> AsyncCoordinator:
@@ -35,7 +35,7 @@ class World(SimWorld):
 
     def another(self, node_id: str = "other", timeout: float = 5.0) -> Coordinator:
         """A second client of the same cluster."""
-        return Coordinator(Client(self.cluster.connector(), env=self.env, node_id=node_id, timeout=timeout))
+        return Coordinator(RaftBackend(self.cluster.connector(), env=self.env, node_id=node_id, timeout=timeout))
 
     def nodes_leave(self) -> None:
         """No node answers any more."""
@@ -66,7 +66,7 @@ class World(SimWorld):
 
 def under_way(coordinator: Coordinator) -> dict[str, int]:
     """What the client has under way. All values but ``timers`` are zero when it holds nothing and waits for nothing."""
-    client = coordinator._client
+    client = raft_of(coordinator)
     dispatcher, sessions, link = client.dispatcher, client.sessions.all(), client.dispatcher.link
     return {
         "calls": dispatcher.live,

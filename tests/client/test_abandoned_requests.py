@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Indeterminate, Unavailable, UsageError
-from tenure.cluster.protocol.codes import Op, Outcome, Status
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, counts, outcome_of, story
 
@@ -78,7 +80,7 @@ def test_a_grant_in_the_same_loop_turn_as_the_cancellation_is_given_back() -> No
     async def tell(world: World) -> None:
         await world.aio.state("job")
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60))
-        await world.until(lambda: world.coordinator._client.held.leases)
+        await world.until(lambda: raft_of(world.coordinator).held.leases)
         # The future has its result, the task has not run yet.
         task.cancel()
         found = await outcome_of(_result(task))

@@ -15,7 +15,7 @@ from tenure.cluster.client import arguments
 from tenure.cluster.client.connector import parse_endpoints
 from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.protocol.limits import METADATA_MAX_BYTES
+from tenure.core.limits import METADATA_MAX_BYTES
 
 pytestmark = pytest.mark.fast
 

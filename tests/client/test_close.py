@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tenure.cluster.client import Coordinator
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.errors import LeaseLostError
 from tenure.cluster.protocol.codes import Op
 from tests.client.support import World, held, story
@@ -35,7 +35,7 @@ def test_an_error_in_at_close_keeps_no_caller_of_close_waiting() -> None:
         raise SystemExit("at the end")
 
     async def tell(world: World) -> None:
-        opened = Coordinator(Client(world.cluster.connector(), env=world.env, at_close=raising))
+        opened = Coordinator(RaftBackend(world.cluster.connector(), env=world.env, at_close=raising))
         await asyncio.wait_for(opened.aio.close(limit=0), 5)
 
     story(tell)

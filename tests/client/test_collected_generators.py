@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.client import Coordinator
+from tenure.cluster.client.backend import raft_of
 from tests.client.support import counts
 from tests.support import eventually
 
@@ -53,7 +54,7 @@ def on_io_thread(coordinator: Coordinator, work: Callable[[], object]) -> None:
         finally:
             done.set()
 
-    assert coordinator._client.dispatcher.post(run)
+    assert raft_of(coordinator).dispatcher.post(run)
     assert done.wait(10)
 
 

@@ -18,6 +18,7 @@ from tenure.cluster.errors import AuthenticationError, CoordinationError, Protoc
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.address import Address
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tests.client.support import World, story
 from tests.support_cluster import free_ports
@@ -28,7 +29,7 @@ pytestmark = pytest.mark.fast
 @contextlib.contextmanager
 def node_at(address: str, secret: Secret = None) -> Iterator[None]:
     """One node that serves its own table at a socket."""
-    io = IoThread("test-node")
+    io = IoThread("test-node", RealEnv)
     at = Address.parse(address)
 
     async def start() -> tuple[LocalNode, NodeNetwork]:
@@ -146,7 +147,7 @@ def test_a_wrong_secret_is_reported_at_once_and_never_shown(ours: str | None, th
 
 def test_another_service_at_the_address_is_reported() -> None:
     port = free_ports(1)[0]
-    io = IoThread("test-node")
+    io = IoThread("test-node", RealEnv)
 
     async def start() -> asyncio.AbstractServer:
         async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

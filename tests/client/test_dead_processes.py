@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.platform import processes
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codes import Op
@@ -212,7 +213,7 @@ def test_only_processes_of_the_same_user_are_believed(tenure_group: NodeGroup, u
         lease = holder.acquire("job", lease_time=60.0)
         assert lease is not None
         cluster = holder.status().cluster_id
-        assert run_as_anybody(LIAR, cluster, holder._client._id.hex(), user) != "0\n"
+        assert run_as_anybody(LIAR, cluster, raft_of(holder)._id.hex(), user) != "0\n"
         taken = other.acquire("job", wait_time=2.0)
         assert (taken is None) == (user == "another")
         if taken is None:
@@ -262,7 +263,7 @@ def test_a_witness_that_first_dials_the_dead_node_goes_on_at_once(seed: int) -> 
         await world.advance(60)
         world.cluster.always(Op.NODE_ENDED, LOST_REQUEST)
         world.cluster.kill(world.cluster.leader)
-        world.coordinator._client.witness._report([BOOT_KEY_PREFIX.ljust(16, b"k")])
+        raft_of(world.coordinator).witness._report([BOOT_KEY_PREFIX.ljust(16, b"k")])
         assert await world.until(lambda: world.cluster.of(Op.NODE_ENDED)) < 0.05
 
     story(tell, seed=seed, leaks=False)

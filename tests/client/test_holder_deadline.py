@@ -11,7 +11,7 @@ from tenure.cluster.client.connection import SENT_LOG_MAX, SentLog
 from tenure.cluster.client.lease_state import MARGIN_S
 from tenure.cluster.errors import LeaseLostError
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
+from tenure.core.limits import CLOCK_DRIFT
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, story
 

@@ -11,7 +11,9 @@ from collections.abc import Callable
 import pytest
 
 import tenure
-from tenure.cluster.client import Coordinator, client
+from tenure.cluster.client import Coordinator
+from tenure.cluster.client.backend import raft_of
+from tenure.core import backend
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -114,8 +116,8 @@ def test_an_interrupted_close_still_ends_the_io_thread(give_up: Callable[[Coordi
 @pytest.mark.slow
 @pytest.mark.shows("D3")
 def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "FLUSH_S", 0.0)
-    monkeypatch.setattr(client, "CLOSE_GRACE_S", 0.0)
+    monkeypatch.setattr(backend, "FLUSH_S", 0.0)
+    monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
     opened = tenure.local()
     held = opened.acquire("job")
     assert held is not None
@@ -123,7 +125,7 @@ def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: py
     patient.start()
     assert held.lost.wait(WITHIN_S)
     # The I/O thread sees the second close only after that has timed out.
-    opened._client.dispatcher.post(time.sleep, 0.3)
+    raft_of(opened).dispatcher.post(time.sleep, 0.3)
     opened.close(limit=0.2)
     patient.join(3)
     assert not patient.is_alive()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tenure.cluster.embedded import local
-from tenure.cluster.protocol.limits import FRAME_MAX_BYTES, METADATA_MAX_BYTES
+from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.core.limits import METADATA_MAX_BYTES
 
 pytestmark = pytest.mark.fast
 

@@ -101,12 +101,13 @@ def test_the_end_of_the_interpreter_finishes_releases_and_leaves_held_leases_alo
     status, out, err, _ = run(
         f"""
         import atexit
+        from tenure.cluster.client.backend import raft_of
         # As a server that loads its application before it forks its workers.
         if {forked} and os.fork():
             os.wait()
             os._exit(0)
         coordinator = tenure.local()
-        node = coordinator._client.dispatcher.link._connector.node
+        node = raft_of(coordinator).dispatcher.link._connector.node
         held = coordinator.acquire("held", lease_time=30)
         let_go = coordinator.acquire("let_go", lease_time=30)
         rows = lambda name: len(node.server.table.rows(name, node.server.table.time_ms))

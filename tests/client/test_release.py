@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable
-from tenure.cluster.protocol.codes import Op, Outcome
+from tenure.cluster.protocol.codes import Op
+from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, Fate
 from tests.client.support import World, armed, held, outcome_of, story
 
@@ -295,7 +297,7 @@ def test_an_error_on_the_io_thread_does_not_end_it() -> None:
         raise SystemExit("in a step")
 
     async def tell(world: World) -> None:
-        world.coordinator._client.dispatcher.post(raising)
+        raft_of(world.coordinator).dispatcher.post(raising)
         assert await (await held(world)).release() is True
 
     story(tell)

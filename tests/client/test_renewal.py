@@ -7,9 +7,10 @@ import asyncio
 import pytest
 
 from tenure.cluster.client import AsyncLease
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Unavailable
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
+from tenure.core.limits import CLOCK_DRIFT
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, story
 
@@ -114,7 +115,7 @@ def test_a_session_with_a_grant_under_way_is_not_replaced() -> None:
 
 def test_expired_idle_sessions_are_forgotten() -> None:
     async def tell(world: World) -> None:
-        sessions = world.coordinator._client.sessions
+        sessions = raft_of(world.coordinator).sessions
         kept = await held(world, "kept", 2)
         for n in range(20):
             await (await held(world, "job", 2.1 + n / 10)).release()

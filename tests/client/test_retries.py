@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Indeterminate, ProtocolError, Unavailable
 from tenure.cluster.protocol.codes import Op, Status
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
@@ -213,7 +214,7 @@ def test_requests_that_time_out_during_an_outage_are_forgotten() -> None:
         for address in world.cluster.addresses:
             world.cluster.kill(address)
         patient = asyncio.ensure_future(world.aio.acquire("job", timeout=60))
-        dispatcher = world.coordinator._client.dispatcher
+        dispatcher = raft_of(world.coordinator).dispatcher
         for _ in range(100):
             assert isinstance(await outcome_of(world.aio.records.put("k", b"x" * 1000, timeout=0.001)), Unavailable)
             assert isinstance(await outcome_of(world.aio.state("job", timeout=0.001)), Unavailable)
@@ -231,7 +232,7 @@ def test_a_request_that_meets_the_end_of_its_connection_is_repeated(monkeypatch:
     async def tell(world: World) -> None:
         other = await world.aio.acquire("other", lease_time=60)
         assert other is not None
-        link = world.coordinator._client.dispatcher.link
+        link = raft_of(world.coordinator).dispatcher.link
         connection = link.connection
         assert connection is not None
         monkeypatch.setattr(connection._stream, "ask", lambda *_: link.leave(connection, "another thread closes it"))
@@ -250,7 +251,7 @@ def test_one_who_waits_for_long_does_not_keep_others_from_their_own_thread() -> 
         assert holder is not None
         waiting = asyncio.ensure_future(world.aio.acquire("job", wait_time=30, lease_time=10))
         await world.until(lambda: world.cluster.of(Op.WAIT))
-        connection = world.coordinator._client.dispatcher.link.connection
+        connection = raft_of(world.coordinator).dispatcher.link.connection
         assert connection is not None
         assert not connection.waiting
         await holder.release()

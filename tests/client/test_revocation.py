@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Indeterminate
-from tenure.cluster.protocol.codes import Op, Push
+from tenure.cluster.protocol.codes import Op
 from tests.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.client.support import World, story
 from tests.client.test_renewal import held
@@ -165,7 +166,7 @@ def test_a_revocation_reaches_a_lease_that_another_thread_adds_meanwhile() -> No
     async def tell(world: World) -> None:
         lease = await world.aio.acquire("job")
         assert lease is not None
-        held, state = world.coordinator._client.held, lease._state
+        held, state = raft_of(world.coordinator).held, lease._state
         held.remove(state)
 
         def after_the_look(frame: object, event: str, function: object) -> None:
@@ -174,7 +175,7 @@ def test_a_revocation_reaches_a_lease_that_another_thread_adds_meanwhile() -> No
                 held.add(state, None)
 
         sys.setprofile(after_the_look)
-        held.pushed([Push.REVOKED, b"job", 0, lease.token])
+        held.revoked(b"job", lease.token)
         sys.setprofile(None)
         assert lease.lost.reason == "revoked"
         await lease.release()

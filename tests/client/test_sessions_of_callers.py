@@ -21,12 +21,13 @@ import pytest
 
 from tenure.cluster.client import AsyncLease, Lease, arguments, renewal
 from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.request import RequestState
 from tenure.cluster.client.results import ThreadWaiter
-from tenure.cluster.client.values import Extended
 from tenure.cluster.errors import LossReason
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op, Outcome
+from tenure.cluster.protocol.codes import Op
+from tenure.core.values import Extended, Outcome
 from tests.client.support import World, story
 from tests.client.test_renewal import held
 
@@ -42,7 +43,7 @@ class Turns:
 
     def __init__(self, world: World, line: int) -> None:
         self.world = world
-        self.client = world.coordinator._client
+        self.client = raft_of(world.coordinator)
         self.switched = False
         self._lines_left = line
         self._callers_turn, self._loops_turn = threading.Semaphore(0), threading.Semaphore(0)

@@ -11,6 +11,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client import Coordinator
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.platform import logs
 from tenure.testing import free_ports
 from tests.client.test_processes import run
@@ -96,7 +97,7 @@ def work(coordinator: Coordinator, lost: threading.Event) -> None:
 def test_log_records_come_in_order_and_dropped_ones_are_counted(
     handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    dispatcher, logger = tenure_local._client.dispatcher, logging.getLogger("tenure.cluster.client.dispatcher")
+    dispatcher, logger = raft_of(tenure_local).dispatcher, logging.getLogger("tenure.cluster.client.dispatcher")
 
     def say(line: str) -> None:
         for number in range(100):
@@ -132,7 +133,7 @@ def test_a_log_filter_sees_each_record_once(handler: Handler) -> None:
     logger = logging.getLogger("tenure.cluster.client.of_a_test")
     logger.addFilter(once)
     with tenure.local() as coordinator:
-        coordinator._client.dispatcher.post(logger.warning, "said")
+        raft_of(coordinator).dispatcher.post(logger.warning, "said")
         eventually(lambda: "said" in handler.said, WITHIN_S)
     assert threads == ["tenure-log"]
 

@@ -15,6 +15,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client import Coordinator, Extended, Lease
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import LeaseLostError, UsageError
 from tests.client.support import counts
 from tests.support import eventually
@@ -202,7 +203,7 @@ def test_an_interrupt_while_waking_the_io_thread_blocks_no_other_caller(
 ) -> None:
     lease = coordinator.acquire("job")
     assert lease is not None
-    env = coordinator._client.dispatcher._env
+    env = raft_of(coordinator).dispatcher._env
     wake = env.call_from_thread
     freed: list[bool] = []
 
@@ -306,7 +307,7 @@ def test_a_forgotten_coordinator_ends_when_it_holds_nothing() -> None:
 @pytest.mark.slow
 def test_a_forgotten_coordinator_renews_the_leases_that_it_holds() -> None:
     opened = tenure.local()
-    dispatcher, held = opened._client.dispatcher, opened._client.held
+    dispatcher, held = raft_of(opened).dispatcher, raft_of(opened).held
     opened.acquire("job", lease_time=3, auto_extend=True)
     (lease,) = held.leases.values()
     first = lease.deadline()

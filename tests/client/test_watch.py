@@ -13,6 +13,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client import Coordinator, LeaseEvent, WatchGap
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.server import events as events_module
 from tests.client.support import counts
@@ -115,7 +116,7 @@ def test_a_coordinator_that_closes_ends_its_watches_at_once() -> None:
 
     thread = threading.Thread(target=step)
     thread.start()
-    eventually(lambda: coordinator._client.dispatcher.open_calls, what="it waits")
+    eventually(lambda: raft_of(coordinator).dispatcher.open_calls, what="it waits")
     coordinator.close()
     thread.join(10)
     assert len(errors) == 1
@@ -179,7 +180,7 @@ def test_a_forked_child_is_refused(coordinator: Coordinator, monkeypatch: pytest
     with coordinator.watch() as watch:
         hold(coordinator, "job")
         next(watch)
-        monkeypatch.setattr(coordinator._client.dispatcher, "_process", object())
+        monkeypatch.setattr(raft_of(coordinator).dispatcher, "_process", object())
         # An event that is here already belongs to the parent.
         with pytest.raises(UsageError, match="fork"):
             next(watch)

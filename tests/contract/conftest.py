@@ -1,6 +1,8 @@
 """The coordinators and forms that every test of the contract runs against.
 
 All tests share the raft groups of a session, so each uses names of its own. ``-k client`` runs one kind of coordinator only.
+
+A test names the promises that it needs with the mark ``needs``. A test without the mark also runs on a backend that promises nothing.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
+from tests.contract.support_backend import PlainBackend, plain
 from tests.contract.support_forms import (
     Asyncio,
     Blocking,
@@ -69,7 +72,13 @@ def _client(group: NodeGroup) -> Iterator[Coordinators]:
         yield Coordinators("client", one, other, group.endpoints)
 
 
-_MAKERS = {"local": _local, "embedded": _embedded}
+@contextlib.contextmanager
+def _plain(directory: Path) -> Iterator[Coordinators]:
+    with plain() as coordinator:
+        yield Coordinators("plain", coordinator, coordinator)
+
+
+_MAKERS = {"plain": _plain, "local": _local, "embedded": _embedded}
 
 
 @pytest.fixture(scope="session", params=[*_MAKERS, "client"])
@@ -128,6 +137,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _is_spared(item: pytest.Item) -> bool:
     params = getattr(getattr(item, "callspec", None), "params", {})
     form, ways = str(params.get("form", "")), params.get("ways")
+    needs = [promise for mark in item.iter_markers("needs") for promise in mark.args] + ["candidates"] * (form in STRATEGIC_FORMS)
+    if ways == "plain" and not all(getattr(PlainBackend.promises, promise) for promise in needs):
+        return True
     if ways == "embedded" and _ON_EMBEDDED.get(item.path.name) != form:
         return True
     return form in ("future", "thread") and "leading" in item.name

@@ -11,7 +11,7 @@ from typing import Any
 
 import tenure
 from tenure import ElectionOptions
-from tenure.cluster.platform.env import new_loop
+from tenure.core.runtime.env import new_loop
 
 PATIENCE_S = 20.0
 

@@ -20,6 +20,7 @@ given_up = pytest.mark.parametrize("form", [*CANCELLABLE, *UNSTOPPABLE], indirec
 
 @given_up
 @pytest.mark.shows("rule 5", "C4")
+@pytest.mark.needs("fair_queue")
 def test_a_cancelled_wait_leaves_no_trace(ways: Coordinators, form: Form, name: str) -> None:
     holder = form.acquire(ways.one, name)
     work = Work()

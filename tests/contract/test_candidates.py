@@ -8,10 +8,12 @@ import pytest
 
 import tenure
 from tenure import CandidateInfo, FifoStrategy, RankedStrategy, UsageError
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 from tests.support import eventually
+
+pytestmark = pytest.mark.needs("candidates")
 
 
 def stands(form: Form, coordinator: Any, name: str) -> list[str]:

@@ -52,6 +52,7 @@ def test_as_many_lead_as_there_are_slots_each_under_its_own_token(ways: Coordina
 
 
 @pytest.mark.shows("F3")
+@pytest.mark.needs("fair_queue")
 def test_a_freed_slot_serves_who_waited_longest_and_nobody_else(ways: Coordinators, form: Form, name: str) -> None:
     holders = [started(form, ways.one, name, max_leaders=2) for _ in range(2)]
     works = [Work() for _ in range(3)]

@@ -13,6 +13,8 @@ from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 from tests.support import eventually
 
+pytestmark = pytest.mark.needs("hand_over")
+
 
 @pytest.mark.shows("I1", "I4")
 def test_another_goes_on_with_the_lease_and_its_token(ways: Coordinators, form: Form, name: str) -> None:

@@ -83,6 +83,7 @@ def made(request: pytest.FixtureRequest, loop_thread: LoopThread) -> Iterator[Ma
 
 
 @pytest.mark.shows("I1")
+@pytest.mark.needs("fair_queue")
 def test_one_of_two_leads_and_the_other_follows_when_it_closes(ways: Coordinators, made: Maker, name: str) -> None:
     stories = CallbackLog(), CallbackLog()
     one, other = made(ways.one, stories[0]), made(ways.other, stories[1])

@@ -68,7 +68,7 @@ class Granting:
     """A coordinator that closes the latch in the moment of the grant."""
 
     def __init__(self, coordinator: Any) -> None:
-        self._coordinator, self._client = coordinator, coordinator._client
+        self._coordinator = coordinator
         self.close: Callable[[], object] = lambda: None
 
     @property

@@ -48,6 +48,7 @@ def test_as_many_slots_as_leaders_are_granted(ways: Coordinators, form: Form, na
         form.on(lease, "release")
 
 
+@pytest.mark.needs("fair_queue")
 def test_the_log_says_after_whom_a_waiting_process_got_the_name(
     ways: Coordinators, form: Form, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -162,6 +163,7 @@ def test_a_name_stays_occupied_for_its_minimum_lease(ways: Coordinators, form: F
     form.on(successor, "release")
 
 
+@pytest.mark.needs("fair_queue")
 def test_waiters_are_served_in_the_order_they_came(ways: Coordinators, form: Form, name: str) -> None:
     holder = form.acquire(ways.one, name)
     waiting = []
@@ -185,6 +187,7 @@ def test_waiters_are_served_in_the_order_they_came(ways: Coordinators, form: For
 
 
 @pytest.mark.shows("F1")
+@pytest.mark.needs("fair_queue")
 def test_a_name_is_a_shared_and_exclusive_lock(ways: Coordinators, form: Form, name: str) -> None:
     """Readers and a writer exclude each other in both orders, and a writer that waits is not overtaken by new readers."""
     readers = [form.acquire(way, name, max_leaders=1024) for way in (ways.one, ways.other)]
@@ -254,6 +257,7 @@ def test_leases_lists_what_is_live_under_a_prefix(ways: Coordinators, form: Form
     assert form.leases(ways.other, name) == []
 
 
+@pytest.mark.needs("acquire_all")
 def test_acquire_all_grants_all_or_none(ways: Coordinators, form: Form, name: str) -> None:
     names = [f"{name}/{each}" for each in "cab"]
     blocker = form.acquire(ways.other, names[1])
@@ -288,6 +292,7 @@ def test_a_bad_duration_is_refused(ways: Coordinators, form: Form, name: str, fi
 
 
 @pytest.mark.shows("D5")
+@pytest.mark.needs("global_order")
 def test_one_coordinator_serves_many_callers_without_a_mix_up(ways: Coordinators, form: Form, name: str) -> None:
     names = [f"{name}/{index}" for index in range(60)]
     calls = [form.start_verb(ways.one, "acquire", each, node_id=each[-40:]) for each in names]

@@ -161,6 +161,7 @@ def test_records_are_listed_by_prefix(ways: Coordinators, form: Form, name: str)
 
 
 @pytest.mark.shows("E16")
+@pytest.mark.needs("watches")
 def test_a_watch_gives_what_there_is_and_then_every_change(ways: Coordinators, form: Form, name: str) -> None:
     here = {f"{name}/{number}": form.record(ways.one, "put", f"{name}/{number}", b"") for number in range(3)}
     watch = (ways.other.aio if isinstance(form, Asyncio) else ways.other).records.watch(f"{name}/")

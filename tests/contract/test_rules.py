@@ -66,6 +66,7 @@ def test_contention_is_none_and_no_error(ways: Coordinators, form: Form, name: s
 
 
 @pytest.mark.shows("rule 2")
+@pytest.mark.needs("fair_queue")
 def test_who_waits_is_granted_when_the_name_is_free(ways: Coordinators, form: Form, name: str) -> None:
     first, second = Work(), finished("second")
     running = form.start(ways.one, name, first)

@@ -16,6 +16,8 @@ from tests.contract.support_forms import Form
 
 STEP_S = 15.0
 
+pytestmark = pytest.mark.needs("watches")
+
 
 def told(form: Form, watch: Any, count: int) -> list[Any]:
     """Return the next events, and close the watch."""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.history.recorder import Record, Recorder, load
 
 LOOK_TAKES_S = 0.005

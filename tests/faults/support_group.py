@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_links import Links
 from tests.faults.support_netns import Network
 from tests.support import eventually

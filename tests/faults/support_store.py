@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.history.recorder import Record
 
 ANSWERS_WITHIN_S = 30.0

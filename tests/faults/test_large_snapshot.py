@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_group import LinkedGroup, caught_up, said
 from tests.support import eventually
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_group import NODE_PORT, NamespaceGroup, follows, leads, said, wait
 from tests.faults.support_netns import Network, inside, network
 from tests.support import eventually

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
 from tests.faults.support_group import LinkedGroup, follows, leads, said, wait
 from tests.faults.support_links import CLIENT

@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.cluster.embedded import ELECTIONS
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_group import LinkedGroup, said
 
 ONE_WAY_S = 0.05

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.runtime.env import boot_clock
 from tests.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
 from tests.faults.support_group import caught_up, follows, leads, said, wait
 from tests.support import eventually

@@ -10,12 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tenure.cluster.client.completion import completion_key, completion_value
-
 from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client import CandidateInfo, arguments
-from tenure.cluster.client.election.candidates import checked
+from tenure.cluster.client.election.candidates import encoded
 from tenure.cluster.client.handover import ExportedLease
 from tenure.cluster.client.schedules import Control, RunLog, control_key, log_key
 from tenure.cluster.embedded import LocalNode
@@ -29,6 +27,9 @@ from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
 from tenure.cluster.raft import formats, messages
 from tenure.cluster.storage import journal_format, open_storage
+from tenure.core import limits as argument_limits
+from tenure.core.values import Outcome
+from tenure.migration import record_key, record_value
 from tests.net.test_handshake import shake
 from tests.raft.lab import World
 from tests.server.test_retries import Client, turns
@@ -82,13 +83,13 @@ def stored(level: int) -> dict[str, Any]:
 
 
 def definitions() -> Samples:
-    for enum in (codes.Op, codes.Status, codes.Limit, codes.Outcome, codes.Event, codes.Push, codes.RowFlag):
+    for enum in (codes.Op, codes.Status, codes.Limit, Outcome, codes.Event, codes.Push, codes.RowFlag):
         yield from ((f"{enum.__name__} {member.name}", member.value) for member in enum)
     for code, names in ARGUMENTS.items():
         yield f"arguments of {code.name}", [list(FIELDS[name]) for name in names]
     # They decide what the table answers, and no script reaches them.
     for name in (*codes.Limit.__members__, "SWEEP_MAX_PER_BATCH", "RECORD_WRITES_KEPT", "STAMP_MAX_MS", "CLIENT_KEY_BYTES"):
-        yield name, getattr(limits, name)
+        yield name, (vars(argument_limits) | vars(limits))[name]
 
 
 def table(scripts: list[list[str]]) -> Samples:
@@ -128,12 +129,12 @@ def raft() -> Samples:
 
 
 def own_records() -> Samples:
-    yield "keys", [log_key("job"), control_key("job"), completion_key("job")]
+    yield "keys", [log_key("job"), control_key("job"), record_key("job")]
     yield "runs of a schedule", RunLog().begin(1_000, 2_000, "host:1", 3).end(4_000, "completed").begin(5_000, 6_000, "host:2", 7).encode()
     yield "control of a schedule", Control(True, 1_000, 2).encode()
-    yield "completion of once", completion_value("host:1")
+    yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})
-    yield "candidate", checked(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
+    yield "candidate", encoded(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
     yield "exported lease", ExportedLease(b"job", ID, 1, 2, b"host:1", 3, True).encode()
 
 

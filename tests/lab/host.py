@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from tenure.cluster.platform.address import Address
-from tenure.cluster.platform.ports import Disk, Handle
+from tenure.cluster.platform.ports import Disk
 from tests.lab.disk import SimDisk
 from tests.lab.network import Listening, Network
 
@@ -155,12 +155,12 @@ class SimEnv:
     def entropy(self, size: int) -> bytes:
         return self.random.randbytes(size)
 
-    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Handle:
+    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
         timer = Timer()
         timer.inner = self._host.loop.call_later(max(0.0, delay_s) / self._host.rate, self._fire, timer, fn, args)
         return timer
 
-    def call_soon(self, fn: Callable[..., object], *args: object) -> Handle:
+    def call_soon(self, fn: Callable[..., object], *args: object) -> Timer:
         timer = Timer()
         timer.inner = self._host.loop.call_soon(self._fire, timer, fn, args)
         return timer

@@ -9,8 +9,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.protocol.codec import frame, pack
+from tenure.core.runtime.env import boot_clock
 from tests.net.attackers import call
 
 TICK_S = 0.1

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.protocol.limits import UNAUTHENTICATED_MAX
+from tenure.core.runtime.env import boot_clock
 from tests.net.attackers import babble, call, deaf, half_open, messages, refusal_of, say_and_listen, unfinished
 from tests.net.connection_flood import ConnectionFlood
 from tests.net.proc_counters import Processor, peak_kb, processor_of, sockets_of

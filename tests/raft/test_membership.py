@@ -9,11 +9,12 @@ import pytest
 
 from tenure.cluster.net.handshake import NONCE_BYTES, challenge_fields, hello_fields
 from tenure.cluster.platform.ports import Hello
-from tenure.cluster.protocol.limits import MEMBERS_MAX, NODE_ID_MAX_BYTES
+from tenure.cluster.protocol.limits import MEMBERS_MAX
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.membership import Membership
 from tenure.cluster.raft.messages import ACK, ADMIT
 from tenure.cluster.raft.progress import Peer
+from tenure.core.limits import NODE_ID_MAX_BYTES
 from tests.raft.lab import World
 from tests.raft.profiles import Profile
 from tests.raft.sim import Weather

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
 from tenure.cluster.raft import config, messages, raft_log
+from tenure.core.limits import CLOCK_DRIFT
 from tests.raft.lab import World
 from tests.raft.variants import WHOLE, Variant, commands, without
 

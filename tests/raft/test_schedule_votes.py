@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.cluster.protocol.limits import CLOCK_DRIFT
 from tenure.cluster.raft.messages import APPEND, PRE_VOTE, REQUEST_VOTE, VOTE, encode
+from tenure.core.limits import CLOCK_DRIFT
 from tests.raft.lab import World
 from tests.raft.profiles import Profile
 from tests.raft.sim import Weather

@@ -11,16 +11,17 @@ import pytest
 
 from tenure.cluster.backup import decode, describe, new_group_state
 from tenure.cluster.client import Coordinator, IoThread
+from tenure.cluster.client.backend import RaftBackend, raft_of
 from tenure.cluster.client.backup_download import fetch_backup
-from tenure.cluster.client.client import Client
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
-from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES, METADATA_MAX_BYTES
+from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
+from tenure.core.limits import METADATA_MAX_BYTES
 from tests.support import eventually
 
 SAID = {
@@ -38,13 +39,13 @@ SAID = {
 
 def with_node(role: str) -> tuple[Coordinator, LocalNode]:
     """A coordinator with this role, and its node. ``close`` ends both."""
-    io = IoThread()
+    io = IoThread("tenure-io", RealEnv)
 
     async def make() -> LocalNode:
         return LocalNode(io.env)
 
     node: LocalNode = io.run(make())
-    return Coordinator(Client(LocalConnector(node), io=io, at_close=node.close, role=role)), node
+    return Coordinator(RaftBackend(LocalConnector(node), io=io, at_close=node.close, role=role)), node
 
 
 @pytest.mark.parametrize("any_node", [False, True])
@@ -186,7 +187,7 @@ def test_while_a_restored_group_waits_nobody_is_told_that_the_name_is_held() -> 
         server = node.server
         beginning = new_group_state(backup, ["local"])
         assert beginning.wait_ms == 800
-        done = asyncio.run_coroutine_threadsafe(_begin(server, beginning.state), coordinator._client.dispatcher._env._loop)  # type: ignore[attr-defined]
+        done = asyncio.run_coroutine_threadsafe(_begin(server, beginning.state), raft_of(coordinator).dispatcher._env._loop)  # type: ignore[attr-defined]
         done.result(5)
         assert 0 < coordinator.status().grants_in <= 0.8
         for wait_time in (0.0, 0.1):
@@ -205,7 +206,7 @@ def test_a_follower_says_when_grants_begin_although_nothing_happens() -> None:
     coordinator, node = with_node("client")
     with coordinator:
         server = node.server
-        loop = coordinator._client.dispatcher._env._loop  # type: ignore[attr-defined]
+        loop = raft_of(coordinator).dispatcher._env._loop  # type: ignore[attr-defined]
         asyncio.run_coroutine_threadsafe(_begin(server, new_group_state(backup, ["local"]).state), loop).result(5)
         node.log.leader = "another"
         loop.call_soon_threadsafe(server.role_changed, False, node.log.term + 1, "another")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tenure.cluster.client import Coordinator, IoThread
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.server.server import Server
 from tests.support import eventually
 
@@ -14,13 +15,13 @@ from tests.support import eventually
 @pytest.mark.shows("E16", "I7")
 def test_a_lease_that_nobody_swept_is_free_by_the_stamp_that_a_batch_would_get(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Server, "_arm_sweep", lambda self: None)
-    io = IoThread()
+    io = IoThread("tenure-io", RealEnv)
 
     async def make() -> LocalNode:
         return LocalNode(io.env)
 
     node = io.run(make())
-    with Coordinator(Client(LocalConnector(node), io=io, at_close=node.close)) as coordinator:
+    with Coordinator(RaftBackend(LocalConnector(node), io=io, at_close=node.close)) as coordinator:
         for name in ("job", "other"):
             assert coordinator.acquire(name, lease_time=1.5) is not None
         assert coordinator.acquire("job") is None, "it is held"

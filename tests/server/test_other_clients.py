@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
@@ -43,7 +44,7 @@ def test_no_answer_shows_the_key_of_another_client() -> None:
         lease = holder.acquire("job", auto_extend=True)
         assert lease is not None
         holder.records.put("job", b"value", lease=lease)
-        dispatcher: Any = holder._client.dispatcher
+        dispatcher: Any = raft_of(holder).dispatcher
 
         async def look() -> bytes:
             other = await Client(dispatcher.link._connector.node, OTHER).open()

@@ -9,9 +9,9 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     BATCH_MAX_BYTES,
     RECORD_REPLIES_UNSENT_MAX_BYTES,
-    RECORD_VALUE_MAX_BYTES,
     RECORD_WRITES_QUEUED_MAX_BYTES,
 )
+from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tests.server.test_hostile_requests import Talker, acquire
 from tests.server.test_retries import on_a_node, turns
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 import pytest
 
 from tenure.cluster.client import Coordinator
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tests.client.fake_cluster import pause
@@ -41,7 +41,7 @@ def on_a_machine(story: Callable[[SuspendedEnv], Coroutine[object, object, None]
 def test_who_waits_is_served_soon_after_a_machine_wakes() -> None:
     async def story(env: SuspendedEnv) -> None:
         node = LocalNode(env)
-        dead, waits = (Coordinator(Client(LocalConnector(node), env=env, node_id=who)) for who in ("dead", "waits"))
+        dead, waits = (Coordinator(RaftBackend(LocalConnector(node), env=env, node_id=who)) for who in ("dead", "waits"))
         assert await dead.aio.acquire("job", lease_time=7200) is not None
         asked = asyncio.ensure_future(waits.aio.acquire("job", wait_time=20_000))
         await pause(env, 50)

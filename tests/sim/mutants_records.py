@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tenure.cluster.client.records import WriteRequest
+from tenure.cluster.client.record_requests import WriteRequest
 from tenure.cluster.server.handlers import RecordHandler
 from tests.sim.model_table import in_place
 from tests.sim.mutants import Mutant, replaced

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.client import CandidateInfo
 from tenure.cluster.errors import CoordinationError, Indeterminate
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tenure.strategies import FifoStrategy, RandomStrategy, RankedStrategy, Strategy
 from tests.sim.kinds import Work
 

@@ -10,6 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
 from tenure.cluster.errors import CoordinationError
 from tenure.cluster.protocol.codes import Status
@@ -39,7 +40,7 @@ class Mortal(Worker):
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, world.host(f"m{number}"), list(world._addresses))
-        self.client_id: bytes = self.coordinator._client._id
+        self.client_id: bytes = raft_of(self.coordinator)._id
         rng = self.rng
         self.silent_at = world.loop.time() + rng.expovariate(1 / rng.choice([0.005, 0.5]))
         self.died_at = self.silent_at + (rng.expovariate(1 / 0.3) if rng.random() < 0.3 else 0.0)
@@ -110,7 +111,7 @@ async def outlive(worker: Worker) -> None:
 
 
 async def _report(worker: Worker, mortal: Mortal) -> None:
-    observer, dispatcher = worker.world.observer, worker.coordinator._client.dispatcher
+    observer, dispatcher = worker.world.observer, raft_of(worker.coordinator).dispatcher
     done = asyncio.get_running_loop().create_future()
     dispatcher.submit_background(Report(mortal.client_id, done), dispatcher.clock() + REPORT_S)
     if await done:
@@ -127,7 +128,7 @@ def has_ended(node: SimNode, process: Node) -> bool:
 
 async def watch_nodes(worker: Worker) -> None:
     """Report the node processes that end within a while: at once, and again when others lead, or the same node does."""
-    world, dispatcher = worker.world, worker.coordinator._client.dispatcher
+    world, dispatcher = worker.world, raft_of(worker.coordinator).dispatcher
     watched = {node: node.node for node in world.nodes if node.node is not None}
 
     def report(boot_key: bytes) -> None:

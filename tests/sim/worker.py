@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.client import Coordinator, TcpConnector
 from tenure.cluster.client.acquire import CONFIRM_LEAST_S, AcquireRequest
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend, raft_of
 from tenure.cluster.client.lease_requests import AbandonRequest, ReleaseRequest
 from tenure.cluster.client.request import Request
-from tenure.cluster.client.values import Extended, NotHeld, Unknown
 from tenure.cluster.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.protocol.codes import Status
+from tenure.core.values import Extended, NotHeld, Unknown
 from tests.lab.host import Host
 from tests.sim import work_records
 from tests.sim.violation import Violation
@@ -39,8 +39,8 @@ class Worker:
         self.host = host
         self.name = host.name
         self.rng = random.Random(host.rng.random())
-        self.coordinator = Coordinator(Client(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name))
-        self._held = self.coordinator._client.held
+        self.coordinator = Coordinator(RaftBackend(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name))
+        self._held = raft_of(self.coordinator).held
         self._asked: dict[Request, float] = {}
         self._granted_until: dict[int, float] = {}
         self.elector_runs: list[ElectorRun] = []
@@ -70,7 +70,7 @@ class Worker:
 
     def _listen(self) -> None:
         """Look on at what is sent and answered."""
-        dispatcher: Any = self.coordinator._client.dispatcher
+        dispatcher: Any = raft_of(self.coordinator).dispatcher
         held: Any = self._held
         replied, send, add, lose = dispatcher.replied, dispatcher._send, held.add, held.lose
 

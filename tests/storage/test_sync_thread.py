@@ -16,9 +16,10 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealFile
 from tenure.cluster.storage.disk_thread import DiskThread
+from tenure.core.runtime.env import new_loop
 
 
 class Desk:

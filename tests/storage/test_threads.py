@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.storage import Durability, Entry, Storage, open_storage
+from tenure.core.runtime.env import new_loop
 
 pytestmark = pytest.mark.fast
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tenure.cluster.cli.run_log import Run, judge, read_runs
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import environ
 from tests.support import eventually
 

@@ -17,8 +17,8 @@ from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
 from tenure.cluster.client.results import ALIVE_CHECK_S
 from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tenure.cluster.net.connection import SharedConnection
-from tenure.cluster.platform.env import boot_clock
-from tenure.cluster.protocol.limits import ACQUIRE_ALL_MAX_NAMES
+from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
+from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tenure.cluster.cli.run_log import Run
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 from tests.system.support_workers import Worker, all_runs, assert_exclusive, next_run_after, working

@@ -13,7 +13,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client.renewal import RenewSessionRequest
-from tenure.cluster.platform.env import boot_clock
+from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.system.test_idle import cpu_seconds

@@ -21,8 +21,9 @@ import pytest
 import tenure
 from tenure.cluster import shared_node
 from tenure.cluster.client import IoThread
-from tenure.cluster.platform.env import boot_clock
+from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
+from tenure.core.runtime.env import boot_clock
 from tests.house import ROOT
 from tests.support import eventually
 from tests.support_cluster import free_ports
@@ -321,7 +322,7 @@ def test_who_is_interrupted_while_its_node_begins_leaves_nothing_that_is_locked(
         coordinator: tenure.Coordinator = getattr(tenure, way)(*place, single=True, data_dir=data)
         return coordinator
 
-    def interrupted(io: IoThread, work: Coroutine[Any, Any, Any]) -> None:
+    def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:
         io.start(work)
         eventually((data / "lock").exists, 10, "the node's lock")
         raise KeyboardInterrupt

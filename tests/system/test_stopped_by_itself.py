@@ -13,8 +13,8 @@ import pytest
 
 import tenure
 from tenure.cluster.client import connect
-from tenure.cluster.platform.env import boot_clock
 from tenure.cluster.storage.meta import Meta
+from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import free_ports
 

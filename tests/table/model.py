@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from tenure.cluster.protocol import limits
+from tenure.core.limits import MAX_LEADERS_MAX, TOKEN_MAX
 from tests.table.encoding import HEADER, Unreadable, decode, pack
 from tests.table.model_arguments import bad_argument, has_shape
 from tests.table.model_candidates import CandidateRules, Claim
@@ -212,7 +213,7 @@ class Model(RecordRules, CandidateRules):
             return refused
         for name in missing:
             self.expire_leftovers(name)
-        if self.next_token + len(missing) - 1 > limits.TOKEN_MAX:
+        if self.next_token + len(missing) - 1 > TOKEN_MAX:
             return [LIMIT, 3]
         while limit := self.reached_limit(missing, terms):
             if not self.over():
@@ -238,7 +239,7 @@ class Model(RecordRules, CandidateRules):
 
     def grant(self, name: bytes, terms: Terms) -> None:
         taken = {lease.slot for lease in self.occupants(name)}
-        slot = min(set(range(limits.MAX_LEADERS_MAX)) - taken)
+        slot = min(set(range(MAX_LEADERS_MAX)) - taken)
         lease = Lease(
             terms.acq_id, name, slot, self.new_token(), self.now, self.now + terms.lease_ms,
             terms.lease_ms, terms.min_ms, terms.max_leaders, terms.session, terms.node_id, terms.metadata,
@@ -325,7 +326,7 @@ class Model(RecordRules, CandidateRules):
     def session_open(self, lease_ms: int, node_id: bytes) -> list[Any]:
         if len(self.sessions) >= self.sessions_max:
             return [LIMIT, 2]
-        if self.next_token > limits.TOKEN_MAX:
+        if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
         session = Session(self.new_token(), self.now + lease_ms, lease_ms, node_id)
         self.sessions[session.id] = session

@@ -6,6 +6,15 @@ import re
 from typing import Any
 
 from tenure.cluster.protocol import limits
+from tenure.core.limits import (
+    ACQUIRE_ALL_MAX_NAMES,
+    LEASE_MAX_MS,
+    LEASE_MIN_MS,
+    MAX_LEADERS_MAX,
+    METADATA_MAX_BYTES,
+    NODE_ID_MAX_BYTES,
+    RECORD_VALUE_MAX_BYTES,
+)
 
 NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,254}")
 
@@ -53,17 +62,17 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
 
     def names(value: list[bytes]) -> bool:
         return (
-            1 <= len(value) <= limits.ACQUIRE_ALL_MAX_NAMES and len(set(value)) == len(value) and all(map(name, value))
+            1 <= len(value) <= ACQUIRE_ALL_MAX_NAMES and len(set(value)) == len(value) and all(map(name, value))
         )
 
     def lease_ms(value: int) -> bool:
-        return limits.LEASE_MIN_MS <= value <= limits.LEASE_MAX_MS
+        return LEASE_MIN_MS <= value <= LEASE_MAX_MS
 
     def node_id(value: bytes) -> bool:
-        return len(value) <= limits.NODE_ID_MAX_BYTES
+        return len(value) <= NODE_ID_MAX_BYTES
 
     def value(data: bytes) -> bool:
-        return len(data) <= limits.RECORD_VALUE_MAX_BYTES
+        return len(data) <= RECORD_VALUE_MAX_BYTES
 
     def no_name_or_name(data: bytes) -> bool:
         return not data or name(data)
@@ -72,13 +81,13 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         return bool(token) == bool(arguments[-4])
 
     def some_node_id(value: bytes) -> bool:
-        return 1 <= len(value) <= limits.NODE_ID_MAX_BYTES
+        return 1 <= len(value) <= NODE_ID_MAX_BYTES
 
-    claim = [lambda place: place < limits.CANDIDATES_PER_NAME_MAX, lambda claim_ms: claim_ms <= limits.LEASE_MAX_MS]
+    claim = [lambda place: place < limits.CANDIDATES_PER_NAME_MAX, lambda claim_ms: claim_ms <= LEASE_MAX_MS]
     writer = [no_name_or_name, token_of_the_name, anything, anything]
     terms = [
-        lease_ms, lambda value: 1 <= value <= limits.MAX_LEADERS_MAX, lambda value: value <= arguments[2],
-        anything, node_id, lambda value: len(value) <= limits.METADATA_MAX_BYTES,
+        lease_ms, lambda value: 1 <= value <= MAX_LEADERS_MAX, lambda value: value <= arguments[2],
+        anything, node_id, lambda value: len(value) <= METADATA_MAX_BYTES,
     ]  # fmt: skip
     table: dict[int, list[Any]] = {
         1: [acq_id, name, *terms],
@@ -87,13 +96,13 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         4: [anything],
         5: [acq_id, name, anything, lambda value: value <= 5],
         6: [acq_id, name],
-        7: [name, lambda value: value is None or value < limits.MAX_LEADERS_MAX, anything],
+        7: [name, lambda value: value is None or value < MAX_LEADERS_MAX, anything],
         9: [lambda value: 1 <= value <= 255],
         10: [],
         11: [acq_id, lambda value: value <= limits.WALL_MAX_MS],
         12: [lease_ms, node_id],
         13: [acq_id, name, anything],
-        31: [lambda value: value <= limits.LEASE_MAX_MS],
+        31: [lambda value: value <= LEASE_MAX_MS],
         14: [acq_id, name, value, *writer],
         15: [acq_id, name, *writer],
         16: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],

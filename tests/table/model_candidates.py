@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure.cluster.protocol import limits
+from tenure.core.limits import TOKEN_MAX
 
 OK, NOT_HELD, LIMIT, VERSION_DIFFERS, NOT_YOUR_TURN = 0, 2, 7, 10, 12
 COMPLETED, FAILED, LOST = 1, 2, 3
@@ -107,7 +108,7 @@ class CandidateRules(ABC):
         if candidate:
             self.rosters[name].candidates.remove(candidate)
             self.prune(name)
-            if name in self.rosters and self.next_token <= limits.TOKEN_MAX:
+            if name in self.rosters and self.next_token <= TOKEN_MAX:
                 self.rosters[name].revision = self.new_token()
         return [OK]
 
@@ -125,7 +126,7 @@ class CandidateRules(ABC):
                 del self.rosters[name]
 
     def candidate_limit(self, name: bytes, more: int, more_bytes: int) -> list[Any] | None:
-        if self.next_token > limits.TOKEN_MAX:
+        if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
         if len(self.living(name)) + more > limits.CANDIDATES_PER_NAME_MAX:
             return [LIMIT, 9]
@@ -167,7 +168,7 @@ class CandidateRules(ABC):
 
     def count_outcome(self, name: bytes, node_id: bytes, token: int, outcome: int) -> None:
         candidate = self.counting(name, node_id, token)
-        if candidate is None or outcome == 0 or self.next_token > limits.TOKEN_MAX:
+        if candidate is None or outcome == 0 or self.next_token > TOKEN_MAX:
             return
         candidate.last_completion = self.now
         candidate.successes += outcome == COMPLETED

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure.cluster.protocol import limits
+from tenure.core.limits import TOKEN_MAX
 
 OK, LIMIT, FENCED, VERSION_DIFFERS, FORGOTTEN = 0, 7, 9, 10, 11
 
@@ -68,7 +69,7 @@ class RecordRules(ABC):
             return answer
         if key not in self.records:
             return [OK, 0, 0]
-        if self.next_token > limits.TOKEN_MAX:
+        if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
         del self.records[key]
         return self.remember(by, self.next_version(key))
@@ -92,7 +93,7 @@ class RecordRules(ABC):
         return bool(by.name) and by.token not in self.live_tokens(by.name)
 
     def record_limit(self, key: bytes, value: bytes, by: Writer) -> list[Any] | None:
-        if self.next_token > limits.TOKEN_MAX:
+        if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
         if key not in self.records and len(self.records) >= self.records_max:
             return [LIMIT, 5]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from tenure.cluster.protocol import limits
+from tenure.core.limits import LEASE_MAX_MS
 from tests.table.encoding import batch, decode_all, pack, pack_anyhow
 from tests.table.invariants import Witness
 
@@ -116,7 +117,7 @@ class Author:
             names = [self._name() for _ in range(rng.randint(1, 3))]
             return [2, self._id(), names if rng.randrange(8) == 0 else sorted(set(names)), *self._terms()]
         if kind < 47:
-            return [3, *self._holding(), rng.choice([*LEASES_MS, 20_000, 99, limits.LEASE_MAX_MS + rng.randrange(2)])]
+            return [3, *self._holding(), rng.choice([*LEASES_MS, 20_000, 99, LEASE_MAX_MS + rng.randrange(2)])]
         if kind < 55:
             return [4, self._session()]
         if kind < 68:
@@ -132,7 +133,7 @@ class Author:
         if kind < 93:
             return [21, *self._holding(), self._id(), rng.choice([*LEASES_MS, 20_000, 99])]
         if kind == 99 and rng.randrange(2):
-            return [31, rng.choice([0, 0, 200, limits.LEASE_MAX_MS + 1])]
+            return [31, rng.choice([0, 0, 200, LEASE_MAX_MS + 1])]
         others: list[list[Any]] = [
             [8], [9, rng.choice([0, 1, 1, 256, 2**64 - 1])], [10],
             [11, rng.choice([b"c" * 16, b"d" * 16, b""]), rng.choice([0, 5_000, 2**50])],

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.protocol import limits
+from tenure.core.limits import LEASE_MAX_MS
 from tests.table.encoding import batch, pack
 from tests.table.random_scripts import Machine
 from tests.table.table_client import (
@@ -109,7 +109,7 @@ def test_a_state_without_leases_waits_for_nobody(client: TableClient) -> None:
     assert client.one(acquire(b"job", 1))[0] == OK
 
 
-@pytest.mark.parametrize(("lease_ms", "waits_ms"), [(0, 1_000), (999, 1_000), (1_001, 1_001), (limits.LEASE_MAX_MS, limits.LEASE_MAX_MS)])
+@pytest.mark.parametrize(("lease_ms", "waits_ms"), [(0, 1_000), (999, 1_000), (1_001, 1_001), (LEASE_MAX_MS, LEASE_MAX_MS)])
 def test_an_operator_can_name_a_longer_lease_time(client: TableClient, lease_ms: int, waits_ms: int) -> None:
     client.one(acquire(b"job", 1, lease_ms=1_000))
     assert restored(client, lease_ms) == [OK, waits_ms]
@@ -118,7 +118,7 @@ def test_an_operator_can_name_a_longer_lease_time(client: TableClient, lease_ms:
 
 def test_a_lease_time_that_none_can_have_is_refused(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
-    assert client.one([RESTORE, limits.LEASE_MAX_MS + 1]) == [INVALID, 1]
+    assert client.one([RESTORE, LEASE_MAX_MS + 1]) == [INVALID, 1]
     assert client.one(acquire(b"job", 2))[0] == HELD
 
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster.protocol import limits
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, MAX_LEADERS_MAX, NAME_MAX_BYTES, TOKEN_MAX
+from tenure.core.values import Outcome
 from tests.table.encoding import HEADER, batch, decode_all, pack
 from tests.table.random_scripts import Machine
 from tests.table.table_client import (
@@ -109,7 +110,7 @@ def test_integers_bytes_and_arrays_are_read_in_any_width(client: TableClient) ->
 # Arguments
 
 
-NAME = b"a" * limits.NAME_MAX_BYTES
+NAME = b"a" * NAME_MAX_BYTES
 
 
 @pytest.mark.parametrize(
@@ -125,10 +126,10 @@ NAME = b"a" * limits.NAME_MAX_BYTES
         (acquire(b"job\0", 1), 2),
         (acquire(NAME + b"a", 1), 2),
         (acquire(b"job", 1, lease_ms=99), 3),
-        (acquire(b"job", 1, lease_ms=limits.LEASE_MAX_MS + 1), 3),
+        (acquire(b"job", 1, lease_ms=LEASE_MAX_MS + 1), 3),
         (acquire(b"job", 1, lease_ms=2**64 - 1), 3),
         (acquire(b"job", 1, max_leaders=0), 4),
-        (acquire(b"job", 1, max_leaders=limits.MAX_LEADERS_MAX + 1), 4),
+        (acquire(b"job", 1, max_leaders=MAX_LEADERS_MAX + 1), 4),
         (acquire(b"job", 1, max_leaders=2**32 + 1), 4),
         (acquire(b"job", 1, min_ms=1_001), 5),
         (acquire(b"job", 1, min_ms=2**32), 5),
@@ -147,7 +148,7 @@ NAME = b"a" * limits.NAME_MAX_BYTES
         ([6, b"x" * 17, b"job"], 1),
         ([6, ident(1), b"/job"], 2),
         (revoke(b""), 1),
-        (revoke(b"job", limits.MAX_LEADERS_MAX), 2),
+        (revoke(b"job", MAX_LEADERS_MAX), 2),
         ([9, 0], 1),
         ([9, 256], 1),
         ([11, b"", 0], 1),
@@ -171,8 +172,8 @@ def test_the_first_argument_out_of_range_is_named_and_the_rest_goes_on(
     [
         acquire(b"a", 1),
         acquire(b"0_-:./Z", 1),
-        acquire(NAME, 1, lease_ms=limits.LEASE_MIN_MS, min_ms=100),
-        acquire(b"job", 1, lease_ms=limits.LEASE_MAX_MS, min_ms=limits.LEASE_MAX_MS, max_leaders=1_024),
+        acquire(NAME, 1, lease_ms=LEASE_MIN_MS, min_ms=100),
+        acquire(b"job", 1, lease_ms=LEASE_MAX_MS, min_ms=LEASE_MAX_MS, max_leaders=1_024),
         acquire(b"job", 1, node=b"\xff" * 255, meta=b"\0" * 4_096),
         acquire_all([b"n%d" % i for i in range(64)], 1),
     ],
@@ -236,7 +237,7 @@ def test_a_stamp_above_the_limit_is_ignored_and_its_batch_is_not(client: TableCl
 @pytest.mark.shows("I7")
 def test_at_the_end_of_time_sums_do_not_overflow(client: TableClient) -> None:
     client.now = limits.STAMP_MAX_MS
-    longest = limits.LEASE_MAX_MS
+    longest = LEASE_MAX_MS
     _, session, remaining = client.one(session_open(longest))
     assert remaining == longest
     assert client.one(acquire(b"job", 1, lease_ms=longest, min_ms=longest, session=session)) == [OK, 2, 0, longest, False]
@@ -292,12 +293,12 @@ def test_nothing_is_granted_before_its_time(make: Callable[..., Machine]) -> Non
 
 @pytest.mark.shows("I2")
 def test_without_tokens_nothing_is_granted(make: Callable[..., Machine]) -> None:
-    client = state_with(make, next_token=limits.TOKEN_MAX - 1)
+    client = state_with(make, next_token=TOKEN_MAX - 1)
     assert client.one(acquire_all([b"a", b"b", b"c"], 1)) == [LIMIT, 3]
-    assert client.one(acquire(b"a", 1))[1] == limits.TOKEN_MAX - 1
-    assert client.one(session_open())[1] == limits.TOKEN_MAX
+    assert client.one(acquire(b"a", 1))[1] == TOKEN_MAX - 1
+    assert client.one(session_open())[1] == TOKEN_MAX
     assert client.all(acquire(b"b", 1), session_open()) == [[LIMIT, 3]] * 2
-    assert client.state()[4] == limits.TOKEN_MAX + 1
+    assert client.state()[4] == TOKEN_MAX + 1
 
 
 def test_events_are_numbered_one_after_the_other_and_the_numbers_only_rise(make: Callable[..., Machine]) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
+from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES, LEASE_MAX_MS, LEASE_MIN_MS, TOKEN_MAX
 from tests.table.encoding import pack
 from tests.table.random_scripts import Machine
 from tests.table.table_client import (
@@ -95,7 +96,7 @@ def test_a_refresh_never_shortens(client: TableClient) -> None:
 
 @pytest.mark.shows("H3")
 def test_all_of_a_candidate_are_refreshed_at_once(client: TableClient) -> None:
-    names = [b"n%d" % number for number in range(limits.ACQUIRE_ALL_MAX_NAMES)]
+    names = [b"n%d" % number for number in range(ACQUIRE_ALL_MAX_NAMES)]
     client.all(*(register(b"a", name=name) for name in names[1:]), register(b"b", name=names[0]))
     client.wait(9_000)
     assert client.one([20, names, b"a", 10_000]) == [OK, [0]], "it does not stand for the first one"
@@ -266,15 +267,15 @@ def test_the_order_of_refusals(client: TableClient) -> None:
         (register(b"a", name=b"-"), 1),
         (register(b""), 2),
         (register(b"n" * 256), 2),
-        (register(b"a", limits.LEASE_MIN_MS - 1), 3),
-        (register(b"a", limits.LEASE_MAX_MS + 1), 3),
+        (register(b"a", LEASE_MIN_MS - 1), 3),
+        (register(b"a", LEASE_MAX_MS + 1), 3),
         (register(b"a", info=b"i" * (limits.CANDIDATE_INFO_MAX_BYTES + 1)), 4),
         (refresh(b""), 2),
         (refresh(b"a", 0), 3),
         (unregister(b""), 2),
         (unregister(b"a", b""), 1),
         (elect(1, b"a", 1, 1, limits.CANDIDATES_PER_NAME_MAX), 11),
-        (elect(1, b"a", 1, 1, 0, limits.LEASE_MAX_MS + 1), 12),
+        (elect(1, b"a", 1, 1, 0, LEASE_MAX_MS + 1), 12),
         (elect(1, b"a", 1, 1, lease_ms=99), 3),
     ],
 )
@@ -284,10 +285,10 @@ def test_what_is_out_of_range_is_named(client: TableClient, operation: list[Any]
 
 def test_what_is_just_in_range_is_taken(client: TableClient) -> None:
     info = b"i" * limits.CANDIDATE_INFO_MAX_BYTES
-    assert client.one(register(b"n" * 255, limits.LEASE_MIN_MS, info, b"n" * 255))[0] == OK
-    assert client.one(register(b"a", limits.LEASE_MAX_MS))[0] == OK
-    last = elect(1, b"a", 2, 1, limits.CANDIDATES_PER_NAME_MAX - 1, limits.LEASE_MAX_MS)
-    assert client.one(last) == [NOT_YOUR_TURN, (limits.CANDIDATES_PER_NAME_MAX - 1) * limits.LEASE_MAX_MS]
+    assert client.one(register(b"n" * 255, LEASE_MIN_MS, info, b"n" * 255))[0] == OK
+    assert client.one(register(b"a", LEASE_MAX_MS))[0] == OK
+    last = elect(1, b"a", 2, 1, limits.CANDIDATES_PER_NAME_MAX - 1, LEASE_MAX_MS)
+    assert client.one(last) == [NOT_YOUR_TURN, (limits.CANDIDATES_PER_NAME_MAX - 1) * LEASE_MAX_MS]
 
 
 @pytest.mark.slow
@@ -373,11 +374,11 @@ def test_rosters_are_restored() -> None:
         lambda row: row[4][0].__setitem__(0, b""),
         lambda row: row[4][0].__setitem__(1, 0),
         lambda row: row[4][0].__setitem__(2, 1_099),
-        lambda row: row[4][0].__setitem__(2, 5_001 + limits.LEASE_MAX_MS),
+        lambda row: row[4][0].__setitem__(2, 5_001 + LEASE_MAX_MS),
         lambda row: row[4][0].__setitem__(3, 5_001),
         lambda row: row[4][0].__setitem__(4, 999),
         lambda row: row[4][0].__setitem__(5, 5_001),
-        lambda row: row[4][0].__setitem__(6, limits.TOKEN_MAX + 1),
+        lambda row: row[4][0].__setitem__(6, TOKEN_MAX + 1),
         lambda row: row[4][0].__setitem__(8, b"i" * (limits.CANDIDATE_INFO_MAX_BYTES + 1)),
     ],
 )

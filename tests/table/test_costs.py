@@ -10,6 +10,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
+from tenure.core.limits import MAX_LEADERS_MAX, METADATA_MAX_BYTES, NAME_MAX_BYTES
 from tests.table.encoding import batch, decode_all, pack
 from tests.table.table_client import (
     EPOCH,
@@ -41,7 +42,7 @@ def ms_of(act: Callable[[], object]) -> float:
 
 
 def claim(name: bytes, by: int, lease_ms: int) -> list[Any]:
-    return acquire(name, by, lease_ms=lease_ms, max_leaders=limits.MAX_LEADERS_MAX, node=b"w")
+    return acquire(name, by, lease_ms=lease_ms, max_leaders=MAX_LEADERS_MAX, node=b"w")
 
 
 NAMES = [b"n%d" % i for i in range(16)]
@@ -60,7 +61,7 @@ def ms_to_acquire_all(live: int, lapsed: int) -> float:
     took = []
     for _ in range(3):
         table = with_lapsed(live, lapsed)
-        data = batch([acquire_all(NAMES, 9_999, max_leaders=limits.MAX_LEADERS_MAX)], 2_000, 1)
+        data = batch([acquire_all(NAMES, 9_999, max_leaders=MAX_LEADERS_MAX)], 2_000, 1)
         took.append(ms_of(lambda table=table, data=data: table.apply(data)))  # type: ignore[misc]
         assert table.lease_count == len(NAMES) * (live + 1)
     return min(took)
@@ -180,7 +181,7 @@ def test_infos_that_change_their_size_take_no_more_memory_than_some_times_the_mo
 def test_leases_that_change_their_size_take_no_more_memory_than_some_times_the_most_there_was(what: str) -> None:
     table, token, most = fresh(), 1, 0
     before = table.memory_bytes
-    largest = {"metadata": limits.METADATA_MAX_BYTES, "names": limits.NAME_MAX_BYTES}[what]
+    largest = {"metadata": METADATA_MAX_BYTES, "names": NAME_MAX_BYTES}[what]
     count = {"metadata": 500, "names": 4_000}[what]
     for size in range(largest, 8, -largest // 60):
         if what == "names":

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tenure.cluster.protocol import limits
+from tenure.core.limits import LEASE_MAX_MS
 from tests.table.random_scripts import Machine
 from tests.table.table_client import (
     ABANDONED,
@@ -185,6 +185,6 @@ def test_abandon_of_what_is_not_held_is_ok_and_nothing(client: TableClient) -> N
 def test_the_longest_lease_time_ever_asked_for_is_kept(client: TableClient) -> None:
     client.one(acquire(b"job", 1, lease_ms=2_000))
     assert client.state()[7] == 2_000
-    client.one(extend(b"job", 1, 1, lease_ms=limits.LEASE_MAX_MS))
+    client.one(extend(b"job", 1, 1, lease_ms=LEASE_MAX_MS))
     client.one(abandon(b"job", 1))
-    assert client.state()[7] == limits.LEASE_MAX_MS
+    assert client.state()[7] == LEASE_MAX_MS

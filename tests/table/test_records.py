@@ -9,6 +9,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
+from tenure.core.limits import RECORD_VALUE_MAX_BYTES, TOKEN_MAX
 from tests.table.encoding import batch, decode, pack
 from tests.table.random_scripts import Machine
 from tests.table.table_client import INVALID, LIMIT, OK, REVOKED, TableClient, acquire, check, ident, release, revoke
@@ -152,7 +153,7 @@ def test_refusals_are_not_remembered(client: TableClient) -> None:
         ([14, b"x" * 15, b"key", b"", b"", 0, None, None], 1),
         ([14, b"x" * 16, b"-key", b"", b"", 0, None, None], 2),
         ([14, b"x" * 16, b"k" * 256, b"", b"", 0, None, None], 2),
-        ([14, b"x" * 16, b"key", b"v" * (limits.RECORD_VALUE_MAX_BYTES + 1), b"", 0, None, None], 3),
+        ([14, b"x" * 16, b"key", b"v" * (RECORD_VALUE_MAX_BYTES + 1), b"", 0, None, None], 3),
         ([14, b"x" * 16, b"key", b"", b"a b", 1, None, None], 4),
         ([14, b"x" * 16, b"key", b"", b"job", 0, None, None], 5),
         ([14, b"x" * 16, b"key", b"", b"", 1, None, None], 5),
@@ -171,7 +172,7 @@ def test_a_bad_argument_is_named(client: TableClient, operation: list[Any], plac
 
 
 def test_the_longest_key_name_and_value(client: TableClient) -> None:
-    key, name, value = b"k" * 255, b"n" * 255, b"v" * limits.RECORD_VALUE_MAX_BYTES
+    key, name, value = b"k" * 255, b"n" * 255, b"v" * RECORD_VALUE_MAX_BYTES
     token = client.one(acquire(name, 1))[1]
     version = client.one(put(key, value, 1, by=(name, token)))[1]
     before = client.machine.snapshot()
@@ -204,10 +205,10 @@ def test_as_many_bytes_as_there_may_be_and_no_more(make: Callable[..., Machine])
 def test_without_a_number_left_nothing_is_written(client: TableClient) -> None:
     client.one(put(b"key", b"", 1))
     state = client.state()
-    state[4] = limits.TOKEN_MAX
+    state[4] = TOKEN_MAX
     client.machine.restore(pack(state))
     client = TableClient(client.machine)
-    assert client.one(put(b"key", b"last", 2)) == [OK, limits.TOKEN_MAX, 0]
+    assert client.one(put(b"key", b"last", 2)) == [OK, TOKEN_MAX, 0]
     assert client.one(put(b"key", b"", 3)) == [LIMIT, 3]
     assert client.one(delete(b"key", 4)) == [LIMIT, 3]
     assert client.one(delete(b"absent", 5)) == [OK, 0, 0]
@@ -239,7 +240,7 @@ def test_the_real_number_of_writes_is_remembered() -> None:
         (RECORDS, [[b"key", b"", 3, 1, b""]]),
         (RECORDS, [[b"key", b"a b", 3, 1, b""]]),
         (RECORDS, [[b"key", b"job", 3, 3, b""]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"v" * (limits.RECORD_VALUE_MAX_BYTES + 1)]]),
+        (RECORDS, [[b"key", b"", 3, 0, b"v" * (RECORD_VALUE_MAX_BYTES + 1)]]),
         (RECORDS, [[b"key", b"", 3, 0, b""], [b"key", b"", 4, 0, b""]]),
         (RECORDS, [[b"key", b"", 4, 0, b""], [b"other", b"", 3, 0, b""]]),
         (RECORDS, [[b"key", b"", 3, 0]]),

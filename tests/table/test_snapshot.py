@@ -10,6 +10,7 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.core.limits import LEASE_MAX_MS, TOKEN_MAX
 from tests.table.encoding import batch, decode, pack, pack_anyhow
 from tests.table.invariants import State, check_state
 from tests.table.model import Model
@@ -105,10 +106,10 @@ def test_a_snapshot_is_read_in_any_width_and_written_in_the_shortest() -> None:
         ("time", 3_001),
         ("next_token", 7),
         ("next_token", 0),
-        ("next_token", limits.TOKEN_MAX + 2),
+        ("next_token", TOKEN_MAX + 2),
         ("cluster_id", b"c" * 15),
-        ("grants_from", limits.STAMP_MAX_MS + limits.LEASE_MAX_MS + 1),
-        ("longest", limits.LEASE_MAX_MS + 1),
+        ("grants_from", limits.STAMP_MAX_MS + LEASE_MAX_MS + 1),
+        ("longest", LEASE_MAX_MS + 1),
         ("longest", 4_999),
         ("epoch", b""),
         ("next_event", 0),
@@ -139,7 +140,7 @@ def test_the_largest_number_of_an_event_is_restored() -> None:
         (0, "deadline", 1_000),
         (0, "deadline", 3_001),
         (0, "lease_ms", 99),
-        (0, "lease_ms", limits.LEASE_MAX_MS),
+        (0, "lease_ms", LEASE_MAX_MS),
         (0, "revoked", 2**60),
         (0, "node_id", b"x" * 256),
     ],

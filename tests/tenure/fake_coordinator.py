@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tenure.cluster.errors import LeaseLostError, LossReason
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tenure.results import LeaseLost
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import tenure
 from tenure import AsyncLeaderElector, Indeterminate, LeaderElector, Unavailable, leader_only
-from tenure.cluster.client.replies import Trouble, closing, refusal, unanswered
-from tenure.cluster.errors import CoordinationError
+from tenure.cluster.client.replies import Trouble, refusal, unanswered
+from tenure.cluster.errors import CoordinationError, closing_error
 from tenure.cluster.protocol.codes import Status
 
 OUTAGES: list[CoordinationError] = [Unavailable("no majority"), Indeterminate("no answer")]
 # The error of a call whose coordinator this process closes.
-CLOSED = [closing("acquire 'job'", applied_unknown=unknown) for unknown in (False, True)]
+CLOSED = [closing_error("acquire 'job'", applied_unknown=unknown) for unknown in (False, True)]
 
 # Answers of the raft group: nothing is granted yet after a restore; the cluster, or the raft leader, has reached a limit.
 ANSWERS = [

@@ -25,7 +25,7 @@ from tenure.cluster.errors import (
     Unavailable,
     UsageError,
 )
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.tenure.fake_coordinator import FakeAsyncLease, FakeCoordinator, lost_run
 from tests.tenure.support_tasks import raising, turns, waiting
 

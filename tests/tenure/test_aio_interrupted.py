@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure import AsyncLeaderElector
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.tenure.fake_coordinator import FakeCoordinator
 from tests.tenure.support_tasks import raising, turns, waiting
 

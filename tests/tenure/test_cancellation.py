@@ -13,7 +13,7 @@ import pytest
 
 import tenure
 from tenure import AsyncLeaderElector, Elected, ElectionOptions, LeaseLost, LeaseLostError, current_lease
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.support import eventually
 from tests.tenure.fake_coordinator import FakeCoordinator, lost_run
 from tests.tenure.support_tasks import turns

@@ -22,7 +22,7 @@ from tenure import (
     leader_only,
 )
 from tenure.cluster.errors import CoordinationError
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.support import eventually
 from tests.tenure.fake_coordinator import FakeCoordinator, lost_run
 from tests.tenure.support_decorated import ANSWERS, CLOSED, OUTAGES, Form, failing, outage, seen

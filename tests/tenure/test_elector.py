@@ -28,7 +28,7 @@ from tenure.cluster.errors import (
     Unavailable,
     UsageError,
 )
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tests.tenure.fake_coordinator import FakeCoordinator, FakeLease, lost_run
 
 pytestmark = pytest.mark.fast

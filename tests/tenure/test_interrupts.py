@@ -23,9 +23,10 @@ import pytest
 import tenure
 import tenure.cluster.client
 from tenure import LeaderElector
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.results import TaskWaiter
-from tenure.cluster.platform.env import new_loop
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.runtime.env import new_loop
+from tenure.core.values import Outcome
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.tenure.fake_coordinator import FakeCoordinator
@@ -193,9 +194,9 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
                 break
             eventually(functools.partial(is_free, coordinator), what=f"the name is free, point {at}, {where}")
             assert len(calls) <= 1
-            assert not coordinator._client.held.leases
-            eventually(lambda: not coordinator._client.dispatcher.live, what=f"no request is left, point {at}, {where}")
-            eventually(lambda: not any(each.renewing for each in coordinator._client.sessions.all()), what=f"no renewal, {where}")
+            assert not raft_of(coordinator).held.leases
+            eventually(lambda: not raft_of(coordinator).dispatcher.live, what=f"no request is left, point {at}, {where}")
+            eventually(lambda: not any(each.renewing for each in raft_of(coordinator).sessions.all()), what=f"no renewal, {where}")
     assert at > 50
 
 
@@ -219,8 +220,8 @@ def test_error_of_a_signal_handler_reaches_the_caller(client: tenure.Coordinator
         if not interrupted_at(at, functools.partial(run, client, []), sources, anywhere=False, error=TimeLimitError):
             break
         # A lease of the test's own may be left: the error came before its ``with``.
-        for lease in list(client._client.held.leases.values()):
-            client._client.release(lease, Outcome.CANCELLED)
+        for lease in list(raft_of(client).held.leases.values()):
+            raft_of(client).begin_release(lease, Outcome.CANCELLED, None)
         eventually(functools.partial(is_free, client))
     assert at > 50
 

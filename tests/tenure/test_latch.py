@@ -18,6 +18,7 @@ import pytest
 import tenure
 from tenure import AsyncLeaderLatch, ElectionOptions, LeaderLatch, UsageError, aio_latch
 from tenure._background import background
+from tenure.cluster.client.backend import raft_of
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.tenure.support_tasks import turns, waiting
@@ -328,7 +329,7 @@ def test_a_node_id_that_cannot_be_told_for_a_moment_ends_no_latch(monkeypatch: p
 @pytest.mark.parametrize(
     "where",
     [
-        lambda coordinator, work: coordinator._client.dispatcher.post(work),
+        lambda coordinator, work: raft_of(coordinator).dispatcher.post(work),
         lambda coordinator, work: background().call(work),
     ],
     ids=["on the I/O thread", "on the loop in the background"],

@@ -110,9 +110,9 @@ def test_the_application_may_keep_the_marker(run: Run, coordinator: tenure.Coord
 def test_who_does_not_get_the_name_in_time_skips(run: Run, coordinator: tenure.Coordinator) -> None:
     lease = coordinator.acquire("busy", node_id="web-1")
     assert lease is not None
-    assert run(coordinator, "busy", lambda: None, options=BRIEF) == Skipped("busy", "web-1")
+    assert run(coordinator, "busy", lambda: None, options=BRIEF) == Skipped("held", "web-1")
     # One name for all migrations of a gate.
-    assert run(coordinator, "other", lambda: None, options=BRIEF, name="busy") == Skipped("other", "web-1")
+    assert run(coordinator, "other", lambda: None, options=BRIEF, name="busy") == Skipped("held", "web-1")
     lease.release()
     assert run(coordinator, "other", lambda: None, options=BRIEF, name="busy").applied
 

@@ -12,7 +12,7 @@ import pytest
 
 from tenure import AsyncLeaderElector, AsyncLeaderGroupElector, LeaderElector, LeaderGroupElector
 from tenure.cluster.errors import UsageError
-from tenure.cluster.protocol.limits import WORKER_VERSION_MAX_BYTES
+from tenure.core.limits import WORKER_VERSION_MAX_BYTES
 from tenure.options import ElectionOptions
 
 pytestmark = pytest.mark.fast

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tenure._run import Run
-from tenure.cluster.protocol.codes import Outcome
+from tenure.core.values import Outcome
 from tenure.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
 from tests.tenure.fake_coordinator import FakeLost, lost_run
 

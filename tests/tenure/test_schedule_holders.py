@@ -15,7 +15,7 @@ import pytest
 import tenure
 from tenure import _schedule_times, leader_scheduled, schedules
 from tenure.cluster.client.records import AsyncRecords, Records
-from tenure.cluster.protocol.limits import SCHEDULE_EVERY_MAX_MS
+from tenure.core.limits import SCHEDULE_EVERY_MAX_MS
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 

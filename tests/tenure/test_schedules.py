@@ -16,7 +16,8 @@ import pytest
 import tenure
 from tenure import UsageError, _schedule_times, leader_scheduled, schedules
 from tenure._schedule_times import Every, Plan, zone_of
-from tenure.cluster.protocol.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
+from tenure.cluster.client.backend import raft_of
+from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.tenure.fake_coordinator import FakeCoordinator as Unasked
@@ -367,7 +368,7 @@ def test_a_schedule_that_is_collected_on_the_io_thread_is_waited_for_by_nobody()
             suspended.clear()
             left.set()
 
-        coordinator._client.dispatcher.post(drop)
+        raft_of(coordinator).dispatcher.post(drop)
         try:
             assert left.wait(20)
         finally:

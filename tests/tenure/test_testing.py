@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.protocol.limits import WAIT_MAX_S
+from tenure.core.limits import WAIT_MAX_S
 from tenure.listeners import flush
 from tenure.metrics import MemoryMetrics
 from tenure.testing import FakeCoordinator, ManualClock, NodeGroup, eventually

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.net.handshake import DialerHandshake
 from tenure.cluster.net.metrics_page import SCRAPERS_MAX
@@ -99,7 +100,7 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
                 (int(Op.ACQUIRE), bytes([number]) * 16, b"job", 60_000, 10, 0, 0, node_id, metadata),
                 (int(Op.CANDIDATE_REGISTER), b"job", node_id, 60_000, info),
             ):
-                coordinator._client.ask(Operation("store", operation, nothing, changes=True))
+                raft_of(coordinator).run(raft_of(coordinator).request(Operation("store", operation, nothing, changes=True), 5.0))
         for number, value in enumerate(RECORDS):
             coordinator.records.put(f"schedule:log-{number}", value)
             coordinator.records.put(f"schedule/control-{number}", value)

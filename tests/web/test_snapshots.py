@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+import tenure
+
 pytest.importorskip("starlette")
 
 
@@ -34,5 +36,5 @@ def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again
         now_s += 0.6
         assert await seen.status() == 2  # type: ignore[comparison-overlap]
 
-    monkeypatch.setattr(snapshots, "clock_of", lambda _: lambda: now_s)
+    monkeypatch.setattr(tenure.Coordinator, "monotonic", lambda _: now_s)
     asyncio.run(main(Slow()))

@@ -10,7 +10,7 @@ from typing import Any
 import msgpack
 from hypothesis import strategies as st
 
-from tenure.cluster.protocol.limits import (
+from tenure.core.limits import (
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,

@@ -8,14 +8,8 @@ from dataclasses import dataclass
 
 import msgpack
 
-from tenure.cluster.protocol.codes import Outcome
-from tenure.cluster.protocol.limits import (
-    LEASE_MAX_MS,
-    LEASE_MIN_MS,
-    MAX_LEADERS_MAX,
-    METADATA_MAX_BYTES,
-    NODE_ID_MAX_BYTES,
-)
+from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, MAX_LEADERS_MAX, METADATA_MAX_BYTES, NODE_ID_MAX_BYTES
+from tenure.core.values import Outcome
 
 _NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,254}")
 _NEW = (1,)

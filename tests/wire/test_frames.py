@@ -13,9 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tenure.cluster._wire import FrameReader, RequestQueue, WireError
-from tenure.cluster.protocol.codes import Outcome
-from tenure.cluster.protocol.limits import (
-    FRAME_MAX_BYTES,
+from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.core.limits import (
     LEASE_MAX_MS,
     LEASE_MIN_MS,
     MAX_LEADERS_MAX,
@@ -23,6 +22,7 @@ from tenure.cluster.protocol.limits import (
     NAME_MAX_BYTES,
     NODE_ID_MAX_BYTES,
 )
+from tenure.core.values import Outcome
 from tests.wire.frames import EPOCH, ID, Operation, acquire, cut, frame, payload, release, renew, request
 
 pytestmark = pytest.mark.fast

@@ -2,50 +2,22 @@
 
 from __future__ import annotations
 
-import weakref
+import functools
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.election.candidates import EncodedCandidate
-from tenure.cluster.client.election.registrations import Registration
+from tenure.cluster.client.election.registrations import Registration, Registrations
 from tenure.cluster.client.operations import Operation, VerbRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.candidates import Candidacy
 
 
-class Candidacy:
-    """Keeps a candidate registered, until ``close`` or until the application forgets it. Returned by ``keep_candidate``.
-
-    Attributes:
-        name: the name that the candidate may lead, as stored.
-        node_id: the candidate's node id.
-    """
-
-    def __init__(self, client: Client, registration: Registration) -> None:
-        self.name = registration.name.decode("ascii")
-        self.node_id = registration.shown
-        self._finalizer = weakref.finalize(self, _drop, client, registration)
-        self._finalizer.atexit = False
-
-    @property
-    def closed(self) -> bool:
-        return not self._finalizer.alive
-
-    def close(self) -> None:
-        """End the candidacy soon, without waiting. Idempotent."""
-        self._finalizer()
-
-    def __enter__(self) -> Candidacy:
-        return self
-
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
-        self.close()
-
-
-def _drop(client: Client, registration: Registration) -> None:
+def _drop(dispatcher: Dispatcher, registrations: Registrations, registration: Registration) -> None:
     # A forked child has only a copy of its parent's candidacy.
-    if not client.dispatcher.forked:
-        client.dispatcher.post(client.registrations.drop, registration)
+    if not dispatcher.forked:
+        dispatcher.post(registrations.drop, registration)
 
 
 class KeepCandidateRequest(VerbRequest):
@@ -53,9 +25,11 @@ class KeepCandidateRequest(VerbRequest):
 
     _candidacy: Candidacy | None = None
 
-    def __init__(self, client: Client, name: bytes, encoded: EncodedCandidate, ttl_ms: int, timeout_s: float) -> None:
-        super().__init__(client.dispatcher, register(name, encoded, ttl_ms), timeout_s)
-        self._client = client
+    def __init__(
+        self, dispatcher: Dispatcher, registrations: Registrations, name: bytes, encoded: EncodedCandidate, ttl_ms: int, timeout_s: float
+    ) -> None:
+        super().__init__(dispatcher, register(name, encoded, ttl_ms), timeout_s)
+        self._registrations = registrations
         self._candidate = (name, encoded, ttl_ms)
 
     def begin(self) -> None:
@@ -63,8 +37,9 @@ class KeepCandidateRequest(VerbRequest):
             self.on_stopped()
             return
         # The candidacy exists before the request is sent. Whatever becomes of the request, forgetting the candidacy ends it.
-        self._registration = self._client.registrations.join(*self._candidate)
-        self._candidacy = Candidacy(self._client, self._registration)
+        self._registration = self._registrations.join(*self._candidate)
+        end = functools.partial(_drop, self._dispatcher, self._registrations, self._registration)
+        self._candidacy = Candidacy(self._registration.name.decode("ascii"), self._registration.shown, end)
         super().begin()
 
     def on_reply(self, reply: Reply, base: float) -> None:

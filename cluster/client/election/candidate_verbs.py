@@ -6,21 +6,19 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tenure.cluster.client import arguments
-from tenure.cluster.client.client import AsyncVerbs, Verbs, awaited
-from tenure.cluster.client.election.candidacy import Candidacy, KeepCandidateRequest, register
-from tenure.cluster.client.election.candidates import (
+from tenure.cluster.client.lease import AsyncLease, Lease
+from tenure.core.backend import Election
+from tenure.core.candidates import (
+    Candidacy,
     CandidateInfo,
     Candidates,
     ElectionResult,
     Strategy,
     checked,
-    read_look,
+    checked_strategy,
 )
-from tenure.cluster.client.election.elected_acquire import ElectedAcquire
-from tenure.cluster.client.lease import AsyncLease, Lease
-from tenure.cluster.client.operations import Operation, nothing
-from tenure.cluster.protocol.codes import Op
-from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.verbs import AsyncVerbs, Verbs, VerbsBase, awaited
 
 TTL_S: Final = 30.0
 CLAIM_TIMEOUT_S: Final = 1.0
@@ -32,7 +30,7 @@ class CandidateVerbs(Verbs):
     @property
     def node_id(self) -> str:
         """The node id that people see for leases and candidates of this coordinator, unless a call gives another."""
-        return self._clients.node_id
+        return self._backends.node_id
 
     def register_candidate(
         self,
@@ -60,10 +58,9 @@ class CandidateVerbs(Verbs):
             Unavailable: the candidate was not registered, or a limit is reached.
             Indeterminate: no answer in time; the candidate may have been registered.
         """
-        # Not ``new_id``: all clients can read this.
-        unique = (self._client.dispatcher.entropy(ID_BYTES),) if arguments.flag(only_if_absent, "only_if_absent") else ()
-        candidate = (arguments.name(name), checked(info, *unique), arguments.lease_ms(ttl, "ttl"))
-        return self._ask(register(*candidate, only_if_absent=only_if_absent), timeout)
+        backend, timeout_s = self._open("register_candidate", timeout)
+        candidate = (arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"))
+        return self._run(backend.register_candidate(*candidate, arguments.flag(only_if_absent, "only_if_absent"), timeout_s))
 
     def unregister_candidate(
         self, name: str, node_id: str | None = None, *, timeout: arguments.Seconds | None = None
@@ -71,9 +68,9 @@ class CandidateVerbs(Verbs):
         """End a candidate's registration. ``node_id`` None: the coordinator's. An unknown candidate is no error. Errors as in
         ``register_candidate``.
         """
-        who = self._client.node_id if node_id is None else arguments.node_id(node_id)
-        frame = (int(Op.CANDIDATE_UNREGISTER), arguments.name(name), who)
-        return self._ask(Operation(f"unregister a candidate for {name!r}", frame, nothing, changes=True), timeout)
+        backend, timeout_s = self._open("unregister_candidate", timeout)
+        who = backend.node_id if node_id is None else arguments.node_id(node_id)
+        return self._run(backend.unregister_candidate(arguments.name(name), who, timeout_s))
 
     def keep_candidate(
         self, name: str, info: CandidateInfo, ttl: arguments.Seconds = TTL_S, *, timeout: arguments.Seconds | None = None
@@ -84,16 +81,13 @@ class CandidateVerbs(Verbs):
         Candidacies of one coordinator with the same name and node id share one registration, which ends with the last of them.
         Arguments and errors as in ``register_candidate``.
         """
-        client = self._client
-        client.check_open("keep_candidate")
-        candidate = (arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"))
-        candidacy: Candidacy = self._run(KeepCandidateRequest(client, *candidate, client.timeout(timeout)))
-        return candidacy
+        backend, timeout_s = self._open("keep_candidate", timeout)
+        return self._run(backend.keep_candidate(arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"), timeout_s))
 
     def candidates(self, name: str, *, timeout: arguments.Seconds | None = None) -> Candidates:
         """The candidates for ``name``, with every change that was acknowledged before this call. Raises UsageError, Unavailable."""
-        frame = (int(Op.CANDIDATES), arguments.name(name))
-        return self._ask(Operation(f"candidates for {name!r}", frame, lambda reply: read_look(name, reply).view), timeout)
+        backend, timeout_s = self._open("candidates", timeout)
+        return self._run(backend.candidates(arguments.name(name), timeout_s))
 
     def elect(self, name: str, strategy: Strategy, *, timeout: arguments.Seconds | None = None) -> ElectionResult:
         """Ask a strategy who should lead ``name``, and why. This changes nothing and grants nothing. Errors as in ``candidates``."""
@@ -129,28 +123,17 @@ class CandidateVerbs(Verbs):
         All other arguments and errors as in ``acquire``. The client learns when a holder ends. While the name is free and others come
         first, it looks again every tenth of a second.
         """
-        client = self._client
-        client.check_blocking()
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id, free_early
-        )
-        way, claim = ElectedAcquire(client, name, strategy, claim_timeout, spec, timeout), None
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, self._backend.node_id,
+            free_early,
+        )  # fmt: skip
+        election = _election(self, spec, strategy, claim_timeout, timeout)
         try:
-            while True:
-                claim = way.choose(client.run(way.look()))
-                if claim is not None:
-                    leases = client.run(claim)
-                    if leases is not None:
-                        # Made inside the ``try``: Ctrl-C may come until the very return.
-                        return Lease(client, leases[0])
-                    way.refused(claim.refused)
-                pause = way.pause()
-                if pause is None:
-                    return None
-                client.run(pause)
+            leases = self._follow(election.steps())
+            # Made inside the ``try``: Ctrl-C may come until the very return.
+            return None if leases is None else Lease(self._backend, leases[0])
         except BaseException:
-            if claim is not None:
-                client.dispatcher.post(claim.give_up)
+            self._backend.loop.post(election.give_up)
             raise
 
 
@@ -184,19 +167,21 @@ class AsyncCandidateVerbs(AsyncVerbs):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire_elected``. The strategy runs in the calling task."""
-        client = self._client
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, client.node_id, free_early
-        )
-        way = ElectedAcquire(client, name, strategy, claim_timeout, spec, timeout)
-        while True:
-            claim = way.choose(await client.run_async(way.look()))
-            if claim is not None:
-                leases = await client.run_async(claim)
-                if leases is not None:
-                    return AsyncLease(client, leases[0])
-                way.refused(claim.refused)
-            pause = way.pause()
-            if pause is None:
-                return None
-            await client.run_async(pause)
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, self._backend.node_id,
+            free_early,
+        )  # fmt: skip
+        election = _election(self, spec, strategy, claim_timeout, timeout)
+        try:
+            leases = await self._follow(election.steps())
+            # Made inside the ``try``: Ctrl-C may come until the very return.
+            return None if leases is None else AsyncLease(self._backend, leases[0])
+        except BaseException:
+            self._backend.loop.post(election.give_up)
+            raise
+
+
+def _election(verbs: VerbsBase, spec: arguments.AcquireSpec, strategy: Strategy, claim_timeout: object, timeout: object) -> Election:
+    checked_strategy(strategy)
+    backend, timeout_s = verbs._open("acquire", timeout)
+    return backend.election(spec, strategy, arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS), timeout_s)

@@ -10,18 +10,21 @@ from typing import Any, Final, NamedTuple
 
 from tenure.cluster.client import arguments, replies
 from tenure.cluster.client.acquire import AcquireRequest, Phase
-from tenure.cluster.client.client import Client
 from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.election.candidates import Candidates, Look, Strategy, checked_strategy, read_look
+from tenure.cluster.client.election.candidates import Look, read_look
+from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.operations import Operation, VerbRequest
+from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.results import Waiter
-from tenure.cluster.client.watch import Page, WatchRequest, lease_events
-from tenure.cluster.client.watch_events import WatchGap
-from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.ports import Handle
+from tenure.cluster.client.watch import Page
+from tenure.cluster.client.watch_requests import WatchRequest, lease_events
+from tenure.cluster.errors import UsageError, closing_error
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import LEASE_MAX_MS
+from tenure.core.backend import Grants, Steps
+from tenure.core.candidates import Candidates, Strategy
+from tenure.core.runtime.env import Timer
+from tenure.core.values import WatchGap
 
 # How often a caller looks again while the name is free and others may claim it first. The raft leader answers from memory.
 LOOK_EVERY_S: Final = 0.1
@@ -46,9 +49,11 @@ class ClaimRequest(AcquireRequest):
 
     refused: Reply = []  # noqa: RUF012  (replaced, never changed)
 
-    def __init__(self, client: Client, spec: arguments.AcquireSpec, claim: Claim, timeout_s: float) -> None:
-        super().__init__(client.sessions, spec, timeout_s)
-        self._registrations = client.registrations
+    def __init__(
+        self, sessions: Sessions, registrations: Registrations, spec: arguments.AcquireSpec, claim: Claim, timeout_s: float
+    ) -> None:
+        super().__init__(sessions, spec, timeout_s)
+        self._registrations = registrations
         self._claim = claim
 
     def ask(self) -> bool:
@@ -82,7 +87,7 @@ class Pause:
         self._pause_s = pause_s
         self._name = name
         self._after = after
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._watch: WatchRequest | None = None
 
     def begin(self) -> None:
@@ -131,36 +136,34 @@ class Pause:
             waiter.finish(None, error)
 
     def close(self) -> None:
-        self._end(replies.closing("acquire"))
+        self._end(closing_error("acquire"))
 
     def on_stopped(self) -> None:
         self.close()
 
 
 class ElectedAcquire:
-    """One caller's way to a name. ``choose`` runs the strategy, in the caller's thread or task.
-
-    Raises UsageError when it is made.
-    """
+    """One caller's way to a name. ``choose`` runs the strategy, in the caller's thread or task."""
 
     def __init__(
         self,
-        client: Client,
-        name: str,
-        strategy: Strategy,
-        claim_timeout: object,
+        sessions: Sessions,
+        registrations: Registrations,
         spec: arguments.AcquireSpec,
-        timeout: object,
+        strategy: Strategy,
+        claim_ms: int,
+        timeout_s: float,
     ) -> None:
-        self._client = client
-        self._clock = client.dispatcher.clock
-        checked_strategy(strategy)
-        self._name = name
+        self._sessions = sessions
+        self._dispatcher = sessions.dispatcher
+        self._registrations = registrations
+        self._clock = sessions.dispatcher.clock
+        self._name = spec.names[0].decode("ascii")
         self._strategy = strategy
-        self._claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
+        self._claim_ms = claim_ms
+        self._claim: ClaimRequest | None = None
         self._spec = spec._replace(wait_ms=0)
         self._node_id = spec.node_id.decode("utf-8", "replace")
-        timeout_s = client.timeout(timeout)
         self._until = self._clock() + spec.wait_ms / 1000
         # All requests share the timeout, which begins when the wait is over.
         self._limit = self._until + timeout_s
@@ -170,16 +173,32 @@ class ElectedAcquire:
         self._watch_after: int | None = None
         # Whether a candidacy of this client keeps the candidate registered, rather than the application itself.
         self._kept = self._stands()
-        client.check_open("acquire")
+
+    def steps(self) -> Steps[Grants]:
+        while True:
+            claim = self._claim = self.choose((yield self.look()))
+            if claim is not None:
+                leases: Grants = yield claim
+                if leases is not None:
+                    return leases
+                self.refused(claim.refused)
+            pause = self.pause()
+            if pause is None:
+                return None
+            yield pause
+
+    def give_up(self) -> None:
+        if self._claim is not None:
+            self._claim.give_up()
 
     def _stands(self) -> bool:
-        return self._client.registrations.keeps(self._spec.names[0], self._spec.node_id)
+        return self._registrations.keeps(self._spec.names[0], self._spec.node_id)
 
     def look(self) -> VerbRequest:
         """The request for the candidates."""
         frame = (int(Op.CANDIDATES), self._name.encode("ascii"))
         operation = Operation(f"acquire {self._name!r}", frame, lambda reply: read_look(self._name, reply))
-        return VerbRequest(self._client.dispatcher, operation, self._patience_s())
+        return VerbRequest(self._dispatcher, operation, self._patience_s())
 
     def _patience_s(self) -> float:
         return max(arguments.TIMEOUT_MIN_S, self._limit - self._clock())
@@ -193,13 +212,13 @@ class ElectedAcquire:
             self._hint_s = min(look.free_in, HELD_LOOK_EVERY_S)
             return None
         if all(info.node_id != self._node_id for info in look.view):
-            self._client.dispatcher.post(self._client.registrations.lapsed, self._spec.names[0], self._spec.node_id)
+            self._dispatcher.post(self._registrations.lapsed, self._spec.names[0], self._spec.node_id)
             return None
         place = self._place(look.view)
         if place is None:
             return None
         claim = Claim(look.view.revision, len(look.view), place, self._claim_ms)
-        return ClaimRequest(self._client, self._spec, claim, self._patience_s())
+        return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._patience_s())
 
     def _place(self, view: Candidates) -> int | None:
         """The strategy's result for this candidate, checked, because the strategy is the application's code. Raises UsageError, and
@@ -234,7 +253,7 @@ class ElectedAcquire:
 
         Raises Unavailable if the group grants no leases yet.
         """
-        if self._kept and not self._stands() and not self._client.dispatcher.closing:
+        if self._kept and not self._stands() and not self._dispatcher.closing:
             return None
         if 0 < self._overtaken <= OVERTAKEN_MAX:
             return 0.0
@@ -248,4 +267,4 @@ class ElectedAcquire:
     def pause(self) -> Pause | None:
         """What to wait for before the next look, or None: see ``_pause_s``."""
         pause_s = self._pause_s()
-        return None if pause_s is None else Pause(self._client.dispatcher, pause_s, self._spec.names[0], self._watch_after)
+        return None if pause_s is None else Pause(self._dispatcher, pause_s, self._spec.names[0], self._watch_after)

@@ -10,9 +10,9 @@ from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.election.candidates import EncodedCandidate
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.request import Request
-from tenure.cluster.platform.ports import Handle
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import ACQUIRE_ALL_MAX_NAMES
+from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
+from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
@@ -156,7 +156,7 @@ class RenewalGroup:
         self._dispatcher = dispatcher
         self._registrations: dict[Registration, None] = {}
         self._refreshing: set[RefreshRequest] = set()
-        self._timer: Handle | None = None
+        self._timer: Timer | None = None
         self._due = 0.0
         self.node_id = node_id
         self.ttl_ms = ttl_ms
@@ -254,6 +254,12 @@ class Registrations(LinkListener):
         """This process stood still for a while, or its machine slept."""
         for group in self._groups.values():
             group.arm()
+
+    def closing(self) -> None:
+        self.end_all()
+
+    def stopping(self) -> None:
+        self.end_all()
 
     def end_all(self) -> None:
         """The client closes."""

@@ -196,8 +196,8 @@ async def readyz(request: HTTPConnection) -> Response:
     """
     leaderships = _leaderships(request)
     try:
-        statuses = [await each.coordinator.status(timeout=READY_TIMEOUT_S) for each in leaderships]
+        answers = [await each.coordinator.ready(timeout=READY_TIMEOUT_S) for each in leaderships]
     except CoordinationError as error:
         return JSONResponse({"ready": False, "reason": str(error)}, 503)
-    ready = all(status.has_quorum for status in statuses)
+    ready = all(answers)
     return JSONResponse({"ready": ready}, 200 if ready else 503)

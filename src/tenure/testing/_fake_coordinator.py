@@ -9,7 +9,7 @@ from typing import Final
 from weakref import WeakSet
 
 from tenure.cluster.client import Coordinator, IoThread, arguments
-from tenure.cluster.client.client import Client
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.lease_requests import AbandonRequest
 from tenure.cluster.client.shutdown import Shutdown
 from tenure.cluster.embedded import LocalConnector, LocalNode
@@ -28,7 +28,7 @@ class _Shutdown(Shutdown):
     def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
         env = self._io.env if self._io is not None else None
         if isinstance(env, ManualEnv) and self.alive():
-            self._dispatcher.post(env.thaw)
+            self._loop.post(env.thaw)
         return super().begin(limit_s, done, tell=tell)
 
 
@@ -104,8 +104,11 @@ class FakeCoordinator(Coordinator):
             if isinstance(io.env, ManualEnv):
                 io.env.io = io
             node, self._door = io.run(_start(io.env))
-            client = Client(self._door, timeout=timeout, node_id=node_id, io=io, at_close=node.close, role="admin", shutdown=_Shutdown)
+            client = RaftBackend(
+                self._door, store="local", timeout=timeout, node_id=node_id, io=io, at_close=node.close, role="admin", shutdown=_Shutdown
+            )
             super().__init__(client)
+            self._raft = client
         except BaseException:
             io.stop()
             raise
@@ -133,7 +136,7 @@ class FakeCoordinator(Coordinator):
 
     async def _lose(self, name: bytes, slot: int | None) -> int:
         # Give up exactly these acquisitions: a waiting caller may be granted the name meanwhile.
-        dispatcher, held = self._client.dispatcher, self._client.held
+        dispatcher, held = self._raft.dispatcher, self._raft.held
         taken = [lease for lease in held.leases.values() if lease.name == name and slot in (None, lease.slot)]
         for lease in taken:
             session = lease.session
@@ -154,13 +157,13 @@ class FakeCoordinator(Coordinator):
         try:
             yield
         finally:
-            if self._client.alive():
+            if self._raft.alive():
                 self._io.run(self._door.unshut())
                 self._come_to_rest()
 
     def _check(self, about: str) -> None:
-        self._client.check_blocking()
-        self._client.check_open(about)
+        self._raft.check_blocking()
+        self._raft.check_open(about)
 
     def _come_to_rest(self) -> None:
         """Wait until the client has handled everything that the node has sent."""

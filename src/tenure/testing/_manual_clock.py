@@ -14,9 +14,9 @@ from weakref import WeakSet
 
 from tenure.cluster.client import IoThread, arguments
 from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.env import RealEnv, boot_clock
-from tenure.cluster.platform.ports import Handle
-from tenure.cluster.protocol.limits import WAIT_MAX_S
+from tenure.cluster.platform.env import RealEnv
+from tenure.core.limits import WAIT_MAX_S
+from tenure.core.runtime.env import Timer, boot_clock
 
 START_S: Final = 1000.0
 # A loop that takes more turns without any time passing will never rest.
@@ -120,7 +120,7 @@ class ManualEnv(RealEnv):
         self._under_way: deque[None] = deque()
         self._ended = False
         self._thread = 0
-        self.io: IoThread | None = None
+        self.io: IoThread[RealEnv] | None = None
         self._ahead_s = 0.0
         self.call_soon, self.call_from_thread = self._counted_soon, self._counted_from_thread
         self.clock = self._time
@@ -131,7 +131,7 @@ class ManualEnv(RealEnv):
     def _time(self) -> float:
         return boot_clock() + self._ahead_s if self._ended else self._manual.now()
 
-    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Handle:
+    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
         if self._ended:
             return super().call_later(delay_s, fn, *args)
         timer = _Timer(self.clock() + delay_s, fn, args)
@@ -143,7 +143,7 @@ class ManualEnv(RealEnv):
             self._looked_through_at = max(TIMERS_FEW, 2 * len(self._timers))
         return timer
 
-    def _counted_soon(self, fn: Callable[..., object], *args: object) -> Handle:
+    def _counted_soon(self, fn: Callable[..., object], *args: object) -> Timer:
         self._under_way.append(None)
         return self._loop.call_soon(self._run, fn, args)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from tenure.cluster.client import AsyncCoordinator, ClusterStatus, LeaseInfo, clock_of
+from tenure.cluster.client import AsyncCoordinator, ClusterStatus, LeaseInfo
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class Snapshots:
 
     def __init__(self, coordinator: AsyncCoordinator) -> None:
         self._coordinator = coordinator
-        self._clock = clock_of(coordinator.blocking)
+        self._clock = coordinator.blocking.monotonic
         self._status = _Picture(self._clock, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self._leases = _Picture(self._clock, self._list, SHARE)
 

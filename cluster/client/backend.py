@@ -1,0 +1,263 @@
+"""The raft client as a ``Backend``: its parts put together, and the request for each call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from tenure.cluster.client import arguments, operations, record_requests
+from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.arguments import AcquireSpec
+from tenure.cluster.client.connector import Connector
+from tenure.cluster.client.coordinator import Coordinator
+from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
+from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
+from tenure.cluster.client.election.candidates import encoded, read_look
+from tenure.cluster.client.election.elected_acquire import ElectedAcquire
+from tenure.cluster.client.election.registrations import Registrations
+from tenure.cluster.client.handover import ExportedLease, ExportRequest, ResumeRequest
+from tenure.cluster.client.held_leases import HeldLeases
+from tenure.cluster.client.io_thread import IoThread
+from tenure.cluster.client.lease_history import HistoryListing
+from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
+from tenure.cluster.client.lease_state import LeaseSession, LeaseState
+from tenure.cluster.client.operations import Operation, nothing
+from tenure.cluster.client.record_watch import RecordFeed, RecordListing
+from tenure.cluster.client.renewal import Sessions
+from tenure.cluster.client.replies import Reply
+from tenure.cluster.client.shutdown import Shutdown
+from tenure.cluster.client.watch_requests import lease_events
+from tenure.cluster.client.witness import Witness
+from tenure.cluster.errors import LossReason
+from tenure.cluster.platform import wall_clock
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.platform.processes import can_meet, own_mark
+from tenure.cluster.protocol.codes import Op, Push
+from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.core.backend import TIMEOUT_S, Backend, Grants, Page, Steps, Write
+from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.limits import NODE_ID_MAX_BYTES
+from tenure.core.promises import Promises
+from tenure.core.runtime.call_loop import Call
+from tenure.core.runtime.env import default_node_id
+from tenure.core.values import (
+    ClusterStatus,
+    ExtendOutcome,
+    LeaderGroupState,
+    LeaseEvent,
+    LeaseInfo,
+    LeasePeriod,
+    MemberInfo,
+    Outcome,
+    Record,
+    WatchGap,
+)
+
+T = TypeVar("T")
+
+PROMISES: Final = Promises(
+    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True, raft_group=True
+)
+
+
+class _RaftLeases(HeldLeases, LinkListener):
+    """The held leases, and what the nodes say about them."""
+
+    _loop: Dispatcher
+
+    def add(self, lease: LeaseState, session: LeaseSession | None, previous: str = "") -> None:
+        self._loop.newest_number = max(self._loop.newest_number, lease.token)
+        super().add(lease, session, previous)
+
+    def pushed(self, push: list[Any]) -> None:
+        if push[0] == Push.REVOKED and len(push) >= 4 and type(push[1]) is bytes and type(push[3]) is int:
+            self.revoked(push[1], push[3])
+
+    def cluster_changed(self) -> None:
+        for lease in list(self.leases.values()):
+            self.lose(lease, LossReason.CLUSTER_CHANGED)
+
+
+class RaftBackend(Backend):
+    """One client of a raft group. It belongs to the process that made it.
+
+    Args:
+        connector: the way to the nodes.
+        store: what ``promises`` call it.
+        timeout: seconds, 0.001 to 1 day: how long a verb may take to find out what happened, if the call gives no timeout.
+        node_id: the name that people see for the holder. None: ``hostname:pid``.
+        io: the thread that this client runs on and that ends with it. None: a new one.
+        env: instead of ``io``, the env of a loop that runs elsewhere and outlives this client.
+        at_close: called on the loop when nothing is sent any more.
+        role: ``"client"``, or ``"admin"`` for operators' verbs.
+
+    Raises:
+        UsageError: a bad ``timeout`` or ``node_id``.
+    """
+
+    def __init__(
+        self,
+        connector: Connector,
+        *,
+        store: str = PROMISES.store,
+        timeout: arguments.Seconds = TIMEOUT_S,
+        node_id: str | None = None,
+        io: IoThread[RealEnv] | None = None,
+        env: Env | None = None,
+        at_close: Callable[[], object] | None = None,
+        role: str = "client",
+        shutdown: type[Shutdown] = Shutdown,
+    ) -> None:
+        timeout_s = arguments.timeout_s(timeout)
+        if node_id is not None:
+            arguments.node_id(node_id)
+        if env is None:
+            io = io if io is not None else IoThread("tenure-io", RealEnv)
+            env = io.env
+        shown = node_id if node_id is not None else default_node_id()
+        self.promises = replace(PROMISES, store=store)
+        self._id = env.entropy(16)
+        dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
+        held = _RaftLeases(dispatcher)
+        self.sessions = Sessions(dispatcher, held)
+        self.registrations = Registrations(dispatcher)
+        self.witness = Witness(env, dispatcher)
+        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations)
+        super().__init__(dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown)
+
+    def let_others_watch(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
+        """Let the processes of this machine notice at once when this one dies. Call this before the first request.
+
+        ``cluster_id``: if it is known already. Otherwise this begins with the first connection. ``boot_key``: of a node in this process.
+        """
+        if boot_key:
+            self.witness.register(boot_key)
+        if can_meet():
+            # Also if nobody else is there yet: what this process starts before others come must carry the mark.
+            own_mark()
+            self.witness.register(self._id)
+            self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
+            if cluster_id:
+                self.dispatcher.post(self.witness.linked, cluster_id)
+
+    def request(self, operation: Operation[T], timeout_s: float) -> Call[T]:
+        """Return the call that carries one operation."""
+        return operation.request(self.dispatcher, operation, timeout_s)
+
+    # Leases.
+
+    def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
+        return AcquireRequest(self.sessions, spec, timeout_s)
+
+    def acquire_all(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
+        return AcquireRequest(self.sessions, spec, timeout_s, many=True)
+
+    def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]:
+        return ExtendRequest(self.dispatcher, self.held, lease, lease_ms, self.timeout_s)
+
+    def verify(self, lease: LeaseState) -> Call[None]:
+        return VerifyRequest(self.dispatcher, self.held, lease, self.timeout_s)
+
+    def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
+        return ReleaseRequest(self.dispatcher, self.held, lease, until, outcome, self.timeout_s)
+
+    def export(self, lease: LeaseState, lease_ms: int) -> Call[str]:
+        return ExportRequest(self.dispatcher, self.held, lease, lease_ms, self.timeout_s)
+
+    def resume(self, text: object, timeout_s: float) -> Call[LeaseState]:
+        return ResumeRequest(self.dispatcher, self.held, ExportedLease.read(text), timeout_s)
+
+    def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:
+        return self.request(operations.state(name, consistent, self.dispatcher.wall), timeout_s)
+
+    def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]:
+        return self.request(operations.leases(prefix, cursor or (b"", 0)), timeout_s)
+
+    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]:
+        return self.request(operations.revoke(name, slot, force), timeout_s)
+
+    def history_began_ms(self, number: int) -> int:
+        return wall_clock.begun_ms(number)
+
+    # Records.
+
+    def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
+        return self.request(record_requests.read(self.dispatcher, key), timeout_s)
+
+    def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
+        return self.request(record_requests.write(self.dispatcher, write), timeout_s)
+
+    def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
+        listing: RecordListing = cursor or RecordListing(prefix)
+        page = listing.next_page()
+
+        def read(reply: Reply) -> Page[tuple[str, Record]]:
+            return listing.take_new(page.read(reply)), None if listing.done else listing
+
+        return self.request(Operation(page.about, page.frame, read), timeout_s)
+
+    # Watches.
+
+    def newest_event(self, timeout_s: float) -> Call[int]:
+        return self.request(operations.newest_event(self.dispatcher.new_id()), timeout_s)
+
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+        return lease_events(self.dispatcher, prefix, after, extended)
+
+    def record_feed(self, prefix: bytes) -> RecordFeed:
+        return RecordFeed(self.dispatcher, prefix)
+
+    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
+        listing = HistoryListing(name, self.dispatcher.wall)
+        listing.newest = yield self.newest_event(timeout_s)
+        while not listing.done:
+            listing.take((yield self.request(listing.next_page(), timeout_s)))
+        return listing.finish((yield self.request(listing.holders(), timeout_s)))
+
+    # Candidates.
+
+    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+        # Not ``new_id``: all clients can read this.
+        unique = (self.dispatcher.entropy(ID_BYTES),) if only_if_absent else ()
+        return self.request(register(name, encoded(info, *unique), ttl_ms, only_if_absent=only_if_absent), timeout_s)
+
+    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
+        frame = (int(Op.CANDIDATE_UNREGISTER), name, node_id)
+        return self.request(Operation(f"unregister a candidate for {name.decode()!r}", frame, nothing, changes=True), timeout_s)
+
+    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
+        return KeepCandidateRequest(self.dispatcher, self.registrations, name, encoded(info), ttl_ms, timeout_s)
+
+    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
+        shown, frame = name.decode(), (int(Op.CANDIDATES), name)
+        return self.request(Operation(f"candidates for {shown!r}", frame, lambda reply: read_look(shown, reply).view), timeout_s)
+
+    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> ElectedAcquire:
+        return ElectedAcquire(self.sessions, self.registrations, spec, strategy, claim_ms, timeout_s)
+
+    # The raft group.
+
+    def ready(self, timeout_s: float) -> Call[bool]:
+        return self.request(operations.READY, timeout_s)
+
+    def status(self, timeout_s: float) -> Call[ClusterStatus]:
+        return self.request(operations.STATUS, timeout_s)
+
+    def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
+        return self.request(operations.MEMBERS, timeout_s)
+
+    def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
+        return self.request(operations.change_members(node_id, add, self.dispatcher.new_id()), timeout_s)
+
+    def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
+        return self.request(operations.transfer(to), timeout_s)
+
+
+def raft_of(coordinator: Coordinator) -> RaftBackend:
+    """Return the raft client of this process behind a coordinator. Raises UsageError if it has another backend."""
+    backend = coordinator._backend
+    if not isinstance(backend, RaftBackend):
+        raise backend._lacks("this command")
+    return backend

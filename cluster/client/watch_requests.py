@@ -1,0 +1,86 @@
+"""The requests of watches. Each waits at the raft leader until there is an event. After a lost connection it is sent again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from tenure.cluster.client import replies
+from tenure.cluster.client.dispatcher import Dispatcher
+from tenure.cluster.client.lease_requests import CancelRequest
+from tenure.cluster.client.replies import Reply
+from tenure.cluster.client.request import Request, RequestState
+from tenure.cluster.client.watch_events import read_page
+from tenure.cluster.errors import closing_error
+from tenure.cluster.protocol.codes import Op, Status
+
+# A watch has no deadline. Its timeout is reset this often.
+ROUND_S: Final = 3600.0
+CANCEL_S: Final = 1.0
+
+
+class WatchRequest(Request):
+    """Asks for the next items. The waiter gets what ``read`` makes of the reply, or None when the watch was closed.
+
+    Args:
+        watch_id: ends the wait, if ``frame`` has it.
+    """
+
+    changes = False
+    waits = True
+
+    def __init__(self, dispatcher: Dispatcher, watch_id: bytes, frame: Sequence[Any], read: Callable[[Reply], Any]) -> None:
+        self._dispatcher = dispatcher
+        self._id = watch_id
+        self._frame = frame
+        self._read = read
+
+    def begin(self) -> None:
+        dispatcher = self._dispatcher
+        if dispatcher.closing:
+            self.on_stopped()
+            return
+        dispatcher.open_calls[self] = None
+        dispatcher.submit(self, dispatcher.clock() + ROUND_S)
+
+    def operation(self, now: float) -> Sequence[Any]:
+        return self._frame
+
+    def on_reply(self, reply: Reply, base: float) -> None:
+        if reply[0] == Status.OK:
+            self.finish(self._read(reply))
+        else:
+            self.finish(None, replies.refusal(reply, "watch"))
+
+    def on_deadline(self, unknown: bool) -> float | None:
+        return self._dispatcher.clock() + ROUND_S
+
+    def on_malformed(self) -> None:
+        self.finish(None, replies.malformed("watch"))
+
+    def on_stopped(self) -> None:
+        self.finish(None, closing_error("watch"))
+
+    def give_up(self) -> None:
+        """Nobody wants the events any more."""
+        dispatcher, sent = self._dispatcher, self.state is RequestState.SENT
+        dispatcher.withdraw(self)
+        if sent and not dispatcher.closing:
+            dispatcher.submit_background(CancelRequest(self._id), dispatcher.clock() + CANCEL_S)
+        self.finish(None)
+
+    def close(self) -> None:
+        """The client closes."""
+        self._dispatcher.withdraw(self)
+        self.on_stopped()
+
+    def finish(self, value: Any, error: BaseException | None = None) -> bool:
+        self._dispatcher.open_calls.pop(self, None)
+        return super().finish(value, error)
+
+
+def lease_events(dispatcher: Dispatcher, prefix: bytes, after: int, extended: bool) -> WatchRequest:
+    """Ask for the events after ``after``. The waiter gets a ``Page``."""
+    watch_id = dispatcher.new_id()
+    frame = (int(Op.WATCH), watch_id, prefix, after, extended)
+    return WatchRequest(dispatcher, watch_id, frame, lambda reply: read_page(reply, after))

@@ -1,0 +1,309 @@
+"""The wall between the library and the place where its leases are kept.
+
+Knows: which calls a backend offers, and how threads and tasks wait for them. Must not know: how a backend carries them out.
+
+A backend only makes ``Call`` objects. Waiting, interrupts, cancellation and closing are written once, here. Arguments arrive checked.
+Names and node ids are bytes, and ``timeout_s`` is how long a call may take to find out what happened.
+"""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Sequence
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from tenure.cluster.client import arguments
+from tenure.cluster.client.arguments import AcquireSpec
+from tenure.cluster.client.held_leases import HeldLeases
+from tenure.cluster.client.io_thread import IoThread
+from tenure.cluster.client.lease_state import LeaseState
+from tenure.cluster.client.results import TaskWaiter, ThreadWaiter, Waiter
+from tenure.cluster.client.shutdown import FLUSH_S, Shutdown
+from tenure.cluster.errors import LossReason, UsageError, closed_error
+from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.limits import NODE_ID_MAX_BYTES
+from tenure.core.promises import Promises
+from tenure.core.runtime.call_loop import Call, CallLoop
+from tenure.core.values import (
+    ClusterStatus,
+    ExtendOutcome,
+    LeaderGroupState,
+    LeaseEvent,
+    LeaseInfo,
+    LeasePeriod,
+    MemberInfo,
+    Outcome,
+    Record,
+    WatchGap,
+)
+
+TIMEOUT_S: Final = 5.0
+CLOSE_LIMIT_S: Final = 5.0
+CLOSE_GRACE_S: Final = 1.0
+# Reasons for which a release is still worth waiting for: it frees the name early.
+_WORTH_RELEASING: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+Steps = Generator[Call[Any], Any, T]
+"""A verb of several calls. It runs in its caller's thread or task, yields each call, and gets its value or error."""
+
+Page = tuple[Iterable[T], Any]
+"""A part of a listing, and the cursor for the next part. The first cursor is None, and so is the one after the end."""
+
+Grants = Sequence[LeaseState] | None
+"""Leases that are in ``Backend.held`` already. None: not granted."""
+
+
+class Write(NamedTuple):
+    """One write of a record. ``value`` None deletes it. ``expected_version`` 0: it must not exist; None: any."""
+
+    key: bytes
+    value: bytes | None
+    lease: LeaseState | None
+    expected_version: int | None
+
+
+class Feed(Protocol[T_co]):
+    """The position of a watch."""
+
+    def next_call(self) -> Call[Any]:
+        """Return a call that waits for more items. Its value goes to ``store``, unless it is None: the call was given up."""
+
+    def store(self, page: Any) -> None: ...
+    def take(self) -> T_co | None:
+        """Return the next item that is here already."""
+
+
+class Election(Protocol):
+    """One caller's way to a name as a candidate."""
+
+    def steps(self) -> Steps[Grants]: ...
+    def give_up(self) -> None:
+        """As ``Call.give_up``."""
+
+
+class Backend(ABC):
+    """One process's way to the leases.
+
+    Attributes:
+        loop: carries the calls out.
+        held: the leases that this process holds.
+        timeout_s: for verbs that give no timeout of their own.
+        node_id: what people see of this process, where a verb names no other.
+        alive: whether the backend can still answer.
+
+    Args:
+        io: the thread that belongs to this backend and ends with it, if there is one.
+        at_close: called on the loop when nothing is sent any more.
+    """
+
+    promises: Promises
+
+    def __init__(
+        self,
+        loop: CallLoop,
+        held: HeldLeases,
+        *,
+        timeout_s: float,
+        node_id: str,
+        io: IoThread[Any] | None,
+        at_close: Callable[[], object] | None = None,
+        shutdown: type[Shutdown] = Shutdown,
+    ) -> None:
+        self.loop = loop
+        self.held = held
+        self.timeout_s = timeout_s
+        self.node_id = node_id.encode("utf-8", "replace")[:NODE_ID_MAX_BYTES]
+        self.shutdown = shutdown(loop, held, io, at_close)
+        self.alive = self.shutdown.alive
+
+    # What every backend does. ``Coordinator``, ``Lease`` and ``Records`` describe the values and errors.
+
+    @abstractmethod
+    def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
+        """Wait for one name, for up to 30 days: poll with a growing pause if you must. Renew the lease if ``spec`` says so."""
+
+    @abstractmethod
+    def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]: ...
+    @abstractmethod
+    def verify(self, lease: LeaseState) -> Call[None]: ...
+    @abstractmethod
+    def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
+        """Remove the lease from ``held``, and free its name. It goes on without a caller. ``until``: the lease's last deadline."""
+
+    @abstractmethod
+    def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]: ...
+    @abstractmethod
+    def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]: ...
+    @abstractmethod
+    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]: ...
+    @abstractmethod
+    def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]: ...
+    @abstractmethod
+    def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
+        """The value is the written ``Record``, or for a deletion whether the record existed."""
+
+    @abstractmethod
+    def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]: ...
+    @abstractmethod
+    def ready(self, timeout_s: float) -> Call[bool]: ...
+    @abstractmethod
+    def history_began_ms(self, number: int) -> int:
+        """See ``Coordinator.history_began``; in milliseconds."""
+
+    # Optional parts: see ``Promises``.
+
+    def acquire_all(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
+        raise self._lacks("acquire_all")
+
+    def export(self, lease: LeaseState, lease_ms: int) -> Call[str]:
+        raise self._lacks("export")
+
+    def resume(self, text: object, timeout_s: float) -> Call[LeaseState]:
+        raise self._lacks("resume")
+
+    def newest_event(self, timeout_s: float) -> Call[int]:
+        raise self._lacks("watch")
+
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+        """Wait for events. The value also has the number to go on after."""
+        raise self._lacks("watch")
+
+    def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
+        raise self._lacks("records.watch")
+
+    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
+        raise self._lacks("lease_history")
+
+    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+        raise self._lacks("strategic election")
+
+    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
+        raise self._lacks("strategic election")
+
+    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
+        raise self._lacks("strategic election")
+
+    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
+        raise self._lacks("strategic election")
+
+    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> Election:
+        raise self._lacks("strategic election")
+
+    def status(self, timeout_s: float) -> Call[ClusterStatus]:
+        raise self._lacks("status")
+
+    def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
+        raise self._lacks("members")
+
+    def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
+        raise self._lacks("members")
+
+    def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
+        raise self._lacks("transfer_leadership")
+
+    def _lacks(self, part: str) -> UsageError:
+        return UsageError(f"{part} does not work on {self.promises.store}", "coordinator.promises says what works there")
+
+    # Checks.
+
+    def check_process(self) -> None:
+        """Raises UsageError in a forked child."""
+        if self.loop.forked:
+            raise UsageError(
+                "this lease or watch belongs to the parent of this forked process", "get another one from the coordinator, after the fork"
+            )
+
+    def check_open(self, about: str) -> None:
+        """Raises UsageError in a forked child, or if the backend accepts no new calls."""
+        self.check_process()
+        if self.loop.closing:
+            raise closed_error(about)
+
+    def check_blocking(self) -> None:
+        """Raises UsageError in a forked child, or where blocking would never end."""
+        self.check_process()
+        if self.loop.on_thread:
+            raise UsageError("a blocking call on the coordinator's own I/O thread would never end", "use coordinator.aio there")
+
+    def timeout(self, timeout: object) -> float:
+        """The timeout that a verb was given, or the backend's. Raises UsageError for a bad one."""
+        return self.timeout_s if timeout is None else arguments.timeout_s(timeout)
+
+    # Waiting for calls.
+
+    def run(self, call: Call[T]) -> T:
+        """Begin a call and block until its result is there. An interrupted call leaves nothing behind."""
+        self.check_blocking()
+        waiter = ThreadWaiter(self.loop.wake_soon)
+        try:
+            self.loop.start(call, waiter)
+            value: T = waiter.wait(self.alive)
+            return value
+        except BaseException:
+            self.loop.post(call.give_up)
+            raise
+
+    async def run_async(self, call: Call[T]) -> T:
+        """``run`` for a task."""
+        self.check_process()
+        waiter = TaskWaiter()
+        try:
+            self.loop.start(call, waiter)
+            value: T = await waiter.future
+            return value
+        except BaseException:
+            self.loop.post(call.give_up)
+            raise
+
+    def begin_release(self, lease: LeaseState, outcome: Outcome, waiter: Waiter | None) -> str | None:
+        """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
+        outcome, until = Outcome(outcome), lease.deadline()
+        if not lease.free_early and outcome in (Outcome.CANCELLED, Outcome.LOST):
+            # The work was cut off, and a part of it may go on elsewhere. Stop renewing, and let the lease run out.
+            lease.give_back()
+            self.held.remove(lease)
+            return None
+        try:
+            reason = lease.give_back()
+            if reason is None or self.loop.stopped:
+                return None
+            worth_it = reason in _WORTH_RELEASING
+            self.loop.start(self.release(lease, until, outcome), waiter if worth_it else None)
+            return reason if worth_it else None
+        except BaseException:
+            # Ctrl-C may come after the holder has let go and before the call began. A second call does no harm.
+            if lease.given_back:
+                self.loop.start(self.release(lease, until, outcome), None)
+            raise
+
+    # The end: see ``Shutdown``.
+
+    def end_when_forgotten(self) -> None:
+        """End the backend by itself once nobody has it any more, it holds nothing, and nothing is under way."""
+        weakref.finalize(self, self.shutdown.end_when_idle).atexit = False
+
+    def close(self, limit_s: float) -> None:
+        """Close, and wait for the end. If the caller is interrupted, the backend closes without it."""
+        waiter = ThreadWaiter()
+        try:
+            if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
+                waiter.patience(limit_s + FLUSH_S + CLOSE_GRACE_S)
+        except BaseException:
+            self.shutdown.begin_and_end(limit_s)
+            raise
+        self.shutdown.end()
+
+    async def close_async(self, limit_s: float) -> None:
+        """``close`` for a task."""
+        try:
+            waiter = TaskWaiter()
+            if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
+                await waiter.future
+        except BaseException:
+            self.shutdown.begin_and_end(limit_s)
+            raise
+        self.shutdown.end()

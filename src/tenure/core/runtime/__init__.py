@@ -1,0 +1,1 @@
+"""Threads, clocks and event loops: what every backend runs on."""
