@@ -9,8 +9,8 @@ import asyncio
 import sys
 from typing import cast
 
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import new_loop
 
 

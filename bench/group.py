@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame
+from tenure.core.runtime.address import Address
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 

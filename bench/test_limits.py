@@ -24,11 +24,11 @@ from bench.build import run_load
 from bench.group import greet, read_frame, running_echo, running_group
 from bench.peers.users import in_threads
 from bench.report import columns
-from tenure.cluster.client import IoThread
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.processes import SWITCH
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
+from tenure.core.runtime.io_thread import IoThread
 from tenure.testing import NodeGroup, eventually, free_ports
 
 Show = Callable[[str, list[str]], None]

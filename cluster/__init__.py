@@ -1,1 +1,28 @@
-"""One Raft node of tenure, its client, and the command line ``python -m cluster``."""
+"""The raft backend: a node, and its client. ``python -m cluster`` runs the command line."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tenure.core.runtime import lazy
+
+__all__ = [
+    "ClusterStatus",
+    "MemberInfo",
+    "Tls",
+    "join_or_connect",
+]
+
+if TYPE_CHECKING:
+    from tenure.cluster.net.tls import Tls
+    from tenure.cluster.shared_node import join_or_connect
+    from tenure.core.values import ClusterStatus, MemberInfo
+else:
+    __getattr__ = lazy.loader(
+        __name__,
+        {
+            "cluster.net.tls": "Tls",
+            "cluster.shared_node": "join_or_connect",
+            "core.values": "ClusterStatus MemberInfo",
+        },
+    )

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tenure.cluster._table import LeaseTable, join_large
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
+from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import LEASE_MAX_MS
 
 MAGIC: Final = b"TENUREB\n"

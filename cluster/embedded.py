@@ -7,26 +7,28 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
-from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
-from tenure.cluster.client.arguments import Seconds, flag, limit_s
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.connect import open_client
-from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.results import report_blocked_loop
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.net import memory_pair
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Tls
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform import wall_clock
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello, Welcome
 from tenure.cluster.platform.processes import can_meet
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability
+from tenure.core.arguments import Seconds, flag, limit_s
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime.address import Address
+from tenure.core.runtime.io_thread import IoService, IoThread
+from tenure.core.runtime.waiters import report_blocked_loop
 
 READY_TIMEOUT_S: Final = 30.0
 

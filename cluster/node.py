@@ -9,13 +9,11 @@ from dataclasses import dataclass
 
 from tenure.cluster import metrics
 from tenure.cluster._wire import is_valid_name
-from tenure.cluster.errors import CoordinationError, Unavailable, UsageError
 from tenure.cluster.net import NodeNetwork, check_exposure, memory_pair
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.secrets import NO_SECRETS, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
-from tenure.cluster.platform import logs, machine
-from tenure.cluster.platform.address import Address
+from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import (
     ELECTION_TIMEOUT_MAX_S,
@@ -26,6 +24,9 @@ from tenure.cluster.protocol.limits import (
 from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability, Storage, open_storage
+from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.runtime import logs
+from tenure.core.runtime.address import Address
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.ports import Disk, Env
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft.config import SNAPSHOT_MAX_BYTES
@@ -18,6 +17,7 @@ from tenure.cluster.server.batcher import header_of
 from tenure.cluster.storage import StorageDamaged
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
+from tenure.core.errors import CoordinationError, UsageError
 
 
 def write_directory(env: Env, directory: str, new: NewGroupState) -> None:

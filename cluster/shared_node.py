@@ -15,23 +15,25 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
-from tenure.cluster.client import Coordinator, IoService, IoThread, TcpConnector
-from tenure.cluster.client.arguments import Seconds, limit_s
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.client.results import report_blocked_loop
+from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
-from tenure.cluster.errors import CoordinationError, Unavailable, UsageError
 from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.node import Node, NodeConfig
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.storage import Durability
+from tenure.core.arguments import Seconds, limit_s
 from tenure.core.backend import TIMEOUT_S
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import process_id
+from tenure.core.runtime.io_thread import IoService, IoThread
+from tenure.core.runtime.waiters import report_blocked_loop
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from tenure.cluster.__main__ import main
+from tenure.cli.entry import main
 
 if __name__ == "__main__":
     sys.exit(main(prog="python -m cluster"))

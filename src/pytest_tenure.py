@@ -18,7 +18,7 @@ _GROUP: pytest.StashKey[NodeGroup] = pytest.StashKey()
 
 
 def _end(coordinator: Coordinator) -> None:
-    from tenure.cluster.platform import logs
+    from tenure.core.runtime import logs
 
     coordinator.close(limit=0)
     # Its log lines belong to this test, not to the next one.

@@ -84,8 +84,8 @@ def imports(name: str) -> Iterator[Import]:
 
 def module_of(name: str) -> str:
     """The module that a file of the product is, such as ``tenure.cluster.node``."""
-    path = name.removesuffix(".py").removesuffix("/__init__").removeprefix("src/")
-    return ("tenure." if path.startswith("cluster") else "") + path.replace("/", ".")
+    path = name.rpartition(".")[0].removesuffix("/__init__").removeprefix("src/")
+    return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
 
 
 def import_circles(names: list[str]) -> list[set[str]]:

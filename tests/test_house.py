@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.house import (
     function_lengths,
     import_circles,
     imports,
+    module_of,
     nodes,
     project_files,
     read,
@@ -32,45 +34,48 @@ BOUNDARIES = (
     "ext/cluster/_table.pyx",
     "ext/cluster/_wire.pyx",
     "src/tenure/__init__.py",
+    "src/tenure/core/backend.py",
 )
 """Where a module's docstring says which side knows what."""
 
 FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
+MODULES_MAX = 20
 PRODUCT = ("cluster", "src")
 EVERYWHERE = ("cluster", "src", "ext", "tests", "bench", "setup.py")
 
 # Where an outside package, or a module of the standard library that touches the outside, may be imported. A name that ends with "/"
 # is a directory. Everything else asks the Env for it, so that a simulation can run the same code.
 TESTING = "src/tenure/testing/"
+ENV = "src/tenure/core/runtime/env.py"
 HOMES: dict[str, tuple[str, ...]] = {
     "pysyncobj": ("cluster/raft/pysyncobj_engine.py",),
-    "uvloop": ("cluster/platform/env.py",),
+    "uvloop": (ENV,),
     "msgpack": ("cluster/protocol/codec.py",),
-    "prometheus_client": ("src/tenure/metrics.py", "src/tenure/web/application.py"),
-    "cronsim": ("src/tenure/_schedule_times.py",),
-    "time": ("cluster/platform/env.py", "cluster/cli/", TESTING),
+    "prometheus_client": ("src/tenure/observe/metrics.py", "src/tenure/web/application.py"),
+    "cronsim": ("src/tenure/jobs/times.py",),
+    "time": (ENV, "src/tenure/cli/", TESTING),
     "secrets": (),
     "uuid": (),
-    "socket": ("cluster/platform/env.py", "cluster/platform/sockets.py", "cluster/platform/processes.py", "cluster/cli/", TESTING),
+    "socket": (ENV, "cluster/platform/env.py", "cluster/platform/sockets.py", "cluster/platform/processes.py", "src/tenure/cli/", TESTING),
     "ssl": ("cluster/net/tls.py",),
-    "select": ("cluster/platform/env.py", "cluster/platform/processes.py", "cluster/cli/"),
-    "selectors": ("cluster/platform/env.py",),
+    "select": ("cluster/platform/env.py", "cluster/platform/processes.py", "src/tenure/cli/"),
+    "selectors": (ENV,),
     "fcntl": ("cluster/platform/files.py",),
     "mmap": (),
-    "shutil": ("cluster/cli/",),
-    "tempfile": ("cluster/cli/",),
-    "subprocess": ("cluster/cli/", TESTING),
-    "signal": ("cluster/__main__.py", "src/tenure/serving.py", "cluster/cli/", TESTING),
+    "shutil": ("src/tenure/cli/",),
+    "tempfile": ("src/tenure/cli/",),
+    "subprocess": ("src/tenure/cli/", TESTING),
+    "signal": ("src/tenure/_serve.py", "src/tenure/cli/", TESTING),
     "multiprocessing": (),
     "datetime": ("src/tenure/", "cluster/client/"),
-    "os": ("cluster/__main__.py", "cluster/platform/", "cluster/cli/", TESTING, "src/tenure/integrations/"),
-    "pathlib": ("cluster/cli/", TESTING),
+    "os": ("src/tenure/core/runtime/", "cluster/platform/", "src/tenure/cli/", TESTING, "src/tenure/integrations/"),
+    "pathlib": ("src/tenure/cli/", TESTING),
     "urllib": (),
     "http": (),
 }
 OPENERS = (
-    "cluster/platform/files.py", "cluster/platform/machine.py", "cluster/platform/processes.py", "cluster/cli/", "cluster/net/tls.py",
+    "cluster/platform/files.py", "cluster/platform/machine.py", "cluster/platform/processes.py", "src/tenure/cli/", "cluster/net/tls.py",
 )  # fmt: skip
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 
@@ -98,12 +103,28 @@ def test_no_function_is_longer_than_its_limit() -> None:
     assert not too_long, f"over {FUNCTION_LINES_MAX} lines: {too_long}"
 
 
+def may_import(importer: str, module: str) -> bool:
+    """The walls: see docs/architecture.md. Both are dotted names below ``tenure``."""
+    room, wanted = importer.partition(".")[0], module.partition(".")[0]
+    if room == "core":
+        return wanted == "core"
+    if room in ("cluster", "stores"):
+        return wanted in (room, "core") or (importer, module) == ("cluster.__main__", "cli.entry")
+    return wanted != "cluster" or importer.startswith(("_connect", "cli.group.", "testing."))
+
+
+def test_no_folder_has_too_many_modules() -> None:
+    counts = Counter(name.rpartition("/")[0] for name in files(*PRODUCT))
+    assert not {folder: count for folder, count in counts.items() if count > MODULES_MAX}
+
+
 def test_imports_go_down_only() -> None:
     upward = [
         f"{found.file}:{found.line} imports {found.module}"
-        for name in files("cluster")
+        for name in files("cluster", "src/tenure")
         for found in imports(name)
-        if found.module.split(".")[0] in ("tenure", "tests", "bench") and not found.module.startswith(("tenure.cluster", "tenure.core"))
+        if found.module.partition(".")[0] == "tenure"
+        and not may_import(module_of(name).partition(".")[2], found.module.partition(".")[2])
     ]
     upward += [
         f"{name} imports {module}"
@@ -115,13 +136,13 @@ def test_imports_go_down_only() -> None:
 
 
 def test_no_modules_import_each_other() -> None:
-    assert import_circles(files(*PRODUCT)) == []
+    assert import_circles(files(*PRODUCT, suffixes=(".py", ".pyi"))) == []
 
 
 def test_the_product_imports_nothing_of_the_tests() -> None:
     wrong = [
         f"{found.file}:{found.line} imports {found.module}"
-        for name in files("src")
+        for name in files(*PRODUCT)
         for found in imports(name)
         if found.module.split(".")[0] in ("tests", "bench", "pytest", "hypothesis")
         and not (name == "src/pytest_tenure.py" and found.module == "pytest")
@@ -157,7 +178,7 @@ def test_random_numbers_come_from_the_env() -> None:
     drawn = [
         f"{name}:{node.lineno} {ast.unparse(node.func)}"
         for name in files(*PRODUCT)
-        if name != "cluster/platform/env.py"
+        if name != ENV
         for node in nodes(name)
         if isinstance(node, ast.Call) and re.match(r"random\.|Random$|SystemRandom$", ast.unparse(node.func))
     ]

@@ -19,6 +19,7 @@ from statistics import median
 from typing import Any
 
 import tenure
+import tenure.electors
 from bench.peers import install
 
 LEASE_S = 60
@@ -83,7 +84,7 @@ async def awaitable(system: str, address: str) -> Callable[[int], Awaitable[int 
     """The same for asyncio."""
     host, port = address.split(":")
     if system.startswith("tenure"):
-        elector = tenure.AsyncLeaderElector(await tenure.aio.connect(address))
+        elector = tenure.electors.AsyncLeaderElector(await tenure.aio.connect(address))
         return lambda caller: elector.run_if_leader(f"job-{caller}", work_async)
     lock: Callable[[int], Any]
     if system == "redis":

@@ -13,17 +13,17 @@ from enum import IntEnum
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.arguments import AcquireSpec
-from tenure.cluster.client.dispatcher import ASK_TIMEOUT_MIN_S
 from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest, renew_alone
-from tenure.cluster.client.lease_state import LeaseSession, LeaseState, local_deadline
+from tenure.cluster.client.link.dispatcher import ASK_TIMEOUT_MIN_S
+from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.renewal import Session, Sessions
 from tenure.cluster.client.replies import Grant, Reply
-from tenure.cluster.client.request import Request, RequestState
-from tenure.cluster.client.results import TaskWaiter
 from tenure.cluster.client.watch_events import previous_lease
-from tenure.cluster.errors import CoordinationError, LossReason, closing_error
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.arguments import AcquireSpec
+from tenure.core.errors import CoordinationError, LossReason, closing_error
+from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline
+from tenure.core.runtime.waiters import TaskWaiter
 
 # A grant counts from the last frame that the raft leader had read, maybe a ping of a second ago. If that cost more than this share of the
 # lease, the client checks the lease for its true deadline before handing it out.

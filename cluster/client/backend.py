@@ -6,42 +6,43 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from tenure.cluster.client import arguments, operations, record_requests
+from tenure.cluster.client import operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.arguments import AcquireSpec
-from tenure.cluster.client.connector import Connector
-from tenure.cluster.client.coordinator import Coordinator
-from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
 from tenure.cluster.client.election.candidates import encoded, read_look
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.handover import ExportedLease, ExportRequest, ResumeRequest
-from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.io_thread import IoThread
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
-from tenure.cluster.client.lease_state import LeaseSession, LeaseState
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.client.record_watch import RecordFeed, RecordListing
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.shutdown import Shutdown
 from tenure.cluster.client.watch_requests import lease_events
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.errors import LossReason
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.core import arguments
+from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import TIMEOUT_S, Backend, Grants, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import LossReason
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import LeaseSession, LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.env import default_node_id
+from tenure.core.runtime.io_thread import IoThread
+from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.values import (
     ClusterStatus,
     ExtendOutcome,

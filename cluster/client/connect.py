@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-import contextlib
 import functools
-import threading
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final, ParamSpec
+from collections.abc import Iterable
+from typing import Any, Final
 
-from tenure.cluster.client import arguments, replies
+from tenure.cluster.client import replies
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.client.connector import TcpConnector, parse_endpoints
-from tenure.cluster.client.coordinator import AsyncCoordinator, Coordinator
-from tenure.cluster.client.dispatcher import Dispatcher
+from tenure.cluster.client.link.connector import TcpConnector, parse_endpoints
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, VerbRequest, nothing
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
-from tenure.cluster.platform import logs
 from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op
+from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
-
-P = ParamSpec("P")
 
 _PING: Final = Operation("connect", (int(Op.PING),), nothing, anywhere=True)
 
@@ -121,43 +116,3 @@ def connect(
         # What this process starts before its first call must carry the mark, too.
         own_mark()
     return Coordinator(None, functools.partial(open_client, connector, timeout=timeout_s, role=role))
-
-
-def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:
-    """Return the form for tasks of a function that opens a coordinator.
-
-    It calls the function on a thread, which is not of the loop's executor: the loop and the interpreter would wait for that at their end.
-    """
-
-    @functools.wraps(start)
-    async def started(*args: P.args, **kwargs: P.kwargs) -> AsyncCoordinator:
-        making: concurrent.futures.Future[Coordinator] = concurrent.futures.Future()
-
-        def run() -> None:
-            try:
-                made = start(*args, **kwargs)
-            except BaseException as error:
-                with contextlib.suppress(concurrent.futures.InvalidStateError):
-                    making.set_exception(error)
-                return
-            try:
-                making.set_result(made)
-            except concurrent.futures.InvalidStateError:
-                made.close(limit=0)
-
-        threading.Thread(target=run, name="tenure-start", daemon=True).start()
-        try:
-            return (await asyncio.wrap_future(making)).aio
-        except (asyncio.CancelledError, GeneratorExit):
-            if not making.cancel() and making.exception() is None:
-                making.result()._close_soon(0.0)
-            raise
-
-    started.__doc__ = (
-        f"Await ``tenure.{start.__name__}``, with its arguments and errors, and get an ``AsyncCoordinator``.\n\n"
-        "If the call is cancelled, the coordinator is closed as soon as it is there."
-    )
-    return started
-
-
-connect_async = awaitable(connect)

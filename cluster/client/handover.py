@@ -11,18 +11,18 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
-from tenure.cluster.client.held_leases import HeldLeases
 from tenure.cluster.client.lease_requests import AbandonRequest, renew_alone
-from tenure.cluster.client.lease_state import LeaseSession, LeaseState, local_deadline
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.results import TaskWaiter
-from tenure.cluster.client.values import lease_rows
-from tenure.cluster.errors import LossReason, UsageError, lost_error
+from tenure.cluster.client.rows import lease_rows
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.core.errors import LossReason, UsageError, lost_error
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline
+from tenure.core.runtime.waiters import TaskWaiter
 
 PREFIX: Final = "tenure1."
 

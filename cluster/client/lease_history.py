@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
 
 from tenure.cluster.client.operations import Operation
-from tenure.cluster.client.values import Row, lease_rows
+from tenure.cluster.client.rows import Row, lease_rows
 from tenure.cluster.client.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, RowFlag
 from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import ASK_TIMEOUT_MIN_S, Dispatcher
-from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
+from tenure.cluster.client.link.dispatcher import ASK_TIMEOUT_MIN_S, Dispatcher
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request
-from tenure.cluster.errors import LossReason, closing_error, lost_error
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import LossReason, closing_error, lost_error
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
 from tenure.core.values import Extended, NotHeld, Outcome, Unknown
 
 logger = logging.getLogger(__name__)

@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
+from tenure.cluster.client.link.dispatcher import Dispatcher
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request
-from tenure.cluster.client.values import cluster_status, group_state, lease_page, member_infos
+from tenure.cluster.client.rows import cluster_status, group_state, lease_page, member_infos
 from tenure.cluster.client.watch_events import position
-from tenure.cluster.errors import UsageError, closing_error
-from tenure.cluster.platform.address import Address
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
 from tenure.core.backend import Page
+from tenure.core.errors import UsageError, closing_error
+from tenure.core.runtime.address import Address
 from tenure.core.values import LeaderGroupState, LeaseInfo
 
 T = TypeVar("T")

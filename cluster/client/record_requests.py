@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, VerbRequest
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.errors import CoordinationError, fenced_error, version_error
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.backend import Write
+from tenure.core.errors import CoordinationError, fenced_error, version_error
 from tenure.core.values import Record
 
 

@@ -6,14 +6,14 @@ from collections import deque
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch import RecordItem
 from tenure.cluster.client.watch_requests import WatchRequest
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
 from tenure.core.values import Record
+from tenure.core.watch import RecordItem
 
 _GONE: Final = 2
 

@@ -16,15 +16,15 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.arguments import AcquireSpec
-from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
-from tenure.cluster.client.held_leases import HeldLeases
 from tenure.cluster.client.lease_requests import AbandonRequest, CheckRequest
-from tenure.cluster.client.lease_state import RENEW_AT, TIMED_OUT, LeaseState, counted_from, local_deadline
+from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request
-from tenure.cluster.errors import CoordinationError, LossReason
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.arguments import AcquireSpec
+from tenure.core.errors import CoordinationError, LossReason
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import RENEW_AT, TIMED_OUT, LeaseState, counted_from, local_deadline
 from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)

@@ -5,14 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from tenure.cluster.errors import (
-    CoordinationError,
-    Indeterminate,
-    ProtocolError,
-    Unavailable,
-    UsageError,
-)
 from tenure.cluster.protocol.codes import Limit, Status
+from tenure.core.errors import CoordinationError, Indeterminate, ProtocolError, Unavailable, UsageError
 
 Reply = list[Any]
 

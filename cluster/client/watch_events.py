@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import datetime, timezone
 from typing import Any, Final
 
-from tenure.cluster.client.arguments import read_metadata
 from tenure.cluster.protocol.codes import Event
+from tenure.core.arguments import read_metadata
 from tenure.core.values import EventKind, LeaseEvent, Outcome, WatchGap, version_in
 
 _KINDS: Final[dict[int, EventKind]] = {

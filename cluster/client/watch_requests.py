@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.lease_requests import CancelRequest
+from tenure.cluster.client.link.dispatcher import Dispatcher
+from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request, RequestState
 from tenure.cluster.client.watch_events import read_page
-from tenure.cluster.errors import closing_error
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import closing_error
 
 # A watch has no deadline. Its timeout is reset this often.
 ROUND_S: Final = 3600.0

@@ -9,9 +9,9 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
+from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.processes import Neighbours
 from tenure.cluster.protocol.codes import Op, Status

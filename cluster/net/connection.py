@@ -11,16 +11,16 @@ from typing import Any, Final
 
 from tenure.cluster._socket import SharedSocket
 from tenure.cluster._stream import ClientTraffic
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream, session_to
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.net.stream import Stream
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.files import release_after_fork
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.address import Address
 
 logger = logging.getLogger(__name__)
 

@@ -7,12 +7,12 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net.handshake import Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
 RETRY_MIN_S: Final = 0.05

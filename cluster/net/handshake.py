@@ -26,14 +26,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from tenure.cluster.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tenure.cluster.net.secrets import ROLES, Secrets
 from tenure.cluster.net.tls import TlsSession
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, FORMAT_LEVEL_MAX, HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
+from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tenure.core.limits import NODE_ID_MAX_BYTES
+from tenure.core.runtime.address import Address
 
 MAGIC: Final = "tenure"
 NONCE_BYTES: Final = 32

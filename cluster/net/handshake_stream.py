@@ -10,10 +10,10 @@ from typing import Any, Final
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake, Refused
 from tenure.cluster.net.stream import OpenSockets, Stream
 from tenure.cluster.net.tls import Credentials, TlsFailure, TlsSession
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, TLS_HANDSHAKE_MAX_BYTES
+from tenure.core.runtime.address import Address
 
 _PREFIX: Final = 4
 # The first bytes of TLS, read as the length of a frame. It is far above every limit.

@@ -8,10 +8,10 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Env, Listener
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 
 PROBE_TIMEOUT_S: Final = 1.0
 

@@ -16,18 +16,18 @@ from dataclasses import replace
 from typing import Final
 
 from tenure.cluster._stream import LiveStreams, PeerTraffic
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.net.dialer import RETRY_MIN_S, Dialer
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream, session_to
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.stream import OpenSockets, Stream
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Env, Hello, boot_of
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES, PEER_OUTPUT_BUFFER_MAX_BYTES
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX, ID_BYTES
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
 PING_INTERVAL_S: Final = 1.0

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from tenure.cluster.net.listener import open_listener
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Env, Listener
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
 REQUEST_MAX_BYTES: Final = 8 << 10

@@ -7,7 +7,6 @@ import functools
 import logging
 from collections.abc import Callable, Iterable
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net.connection import SocketConnection
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
@@ -17,9 +16,10 @@ from tenure.cluster.net.mesh import Mesh
 from tenure.cluster.net.pending_handshakes import LogThrottle, PendingHandshakes
 from tenure.cluster.net.secrets import SECRET_MIN_BYTES, Secrets
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Connection, Env, Hello, Listener, Welcome
 from tenure.cluster.protocol.limits import CLIENTS_OUTPUT_MAX_BYTES, CONNECTIONS_MAX
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 
 logger = logging.getLogger(__name__)
 

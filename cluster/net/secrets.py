@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 
 ROLES: Final = ("peer", "client", "admin")
 SECRET_MIN_BYTES: Final = 16

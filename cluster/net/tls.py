@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 
 # OpenSSL never frees the largest buffer that a connection has needed. So it gets the data of one record at a time.
 _PIECE: Final = 1 << 14
@@ -105,8 +105,8 @@ class Credentials:
         """Read the files. Raises UsageError with the file's name, the reason and a hint, and nothing of a key."""
         if not isinstance(files, Tls):
             raise UsageError(
-                f"tls must be a tenure.Tls, not {type(files).__name__}",
-                'for example tenure.Tls(cert="a.pem", key="a.key", ca="ca.pem")',
+                f"tls must be a tenure.cluster.Tls, not {type(files).__name__}",
+                'for example tenure.cluster.Tls(cert="a.pem", key="a.key", ca="ca.pem")',
             )
         self._dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
         self._dialing.hostname_checks_common_name = False

@@ -14,8 +14,8 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 from tenure.cluster._file import WritableFile
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.ports import File
+from tenure.core.errors import CoordinationError, UsageError
 
 BEFORE: Final = ".before-recover"
 BESIDE: Final = ".recovered"

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
-from tenure.cluster.errors import CoordinationError
-from tenure.cluster.platform.address import Address
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timers
 
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from tenure.cluster._socket import open_process
 from tenure.cluster.platform.files import release_after_fork
 from tenure.cluster.platform.ports import Env
-from tenure.cluster.platform.switches import switch_is_on
+from tenure.core.runtime.switches import switch_is_on
 
 logger = logging.getLogger(__name__)
 

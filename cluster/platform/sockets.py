@@ -18,8 +18,8 @@ import stat
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.files import release_after_fork
+from tenure.core.runtime.address import Address
 
 ACCEPT_RETRY_S: Final = 0.05
 LOG_AGAIN_S: Final = 60.0

@@ -33,8 +33,6 @@ TOKENS_PER_SECOND_BITS: Final = 21
 
 # Of clients: the first bytes of all ids that a client makes are those of its own id. No answer may show them to another client.
 CLIENT_KEY_BYTES: Final = 8
-# Lists and mappings inside each other.
-METADATA_DEPTH_MAX: Final = 32
 
 # Of one node.
 FRAME_MAX_BYTES: Final = 1 << 20

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S, ELECTION_TIMEOUT_MIN_S, HEARTBEAT_S
+from tenure.core.errors import UsageError
 
 ENTRY_MAX_BYTES: Final = 4 << 20
 """One command. A batch of the server is at most BATCH_MAX_BYTES and one operation."""

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tenure.cluster._peer import MembersFields
-from tenure.cluster.errors import UsageError
 from tenure.cluster.raft.formats import MemberList, decode_member_list, is_member_list
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.runtime import Runtime
+from tenure.core.errors import UsageError
 
 logger = logging.getLogger(__name__)
 

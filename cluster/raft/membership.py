@@ -15,7 +15,6 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final, TypeGuard
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.raft import messages as m
@@ -29,6 +28,7 @@ from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import Meta
+from tenure.core.errors import UsageError
 
 logger = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ import logging
 from collections.abc import Callable
 
 from tenure.cluster._peer import RaftLogFields
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.raft.config import APPLY_SLICE_BYTES
 from tenure.cluster.raft.formats import RESERVED
 from tenure.cluster.raft.runtime import Runtime
+from tenure.core.errors import CoordinationError
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,6 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from tenure.cluster.errors import UsageError
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
@@ -23,6 +21,8 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 from tenure.core.values import Outcome
 
 logger = logging.getLogger(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.cluster._wire import OrdinaryBatches, ServerFields
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Content, Env, Hello, ReplicatedLog, Welcome
@@ -26,6 +25,7 @@ from tenure.cluster.server.format_level import LevelRaiser
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.core.errors import CoordinationError
 from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)

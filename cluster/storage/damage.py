@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from tenure.cluster.errors import CoordinationError
+from tenure.core.errors import CoordinationError
 
 _HINT = (
     "This node must not start from it. Keep the directory for inspection, give the node an empty one and start it again: "

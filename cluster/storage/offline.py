@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.ports import Disk, Env
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import snapshots as snapshot_files
@@ -16,6 +15,7 @@ from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import Snapshot
 from tenure.cluster.storage.storage import check_files, entries_kept, guarded, open_disk, read_files
+from tenure.core.errors import UsageError
 
 
 class StoppedNodeData(NamedTuple):

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.ports import Disk, Env
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import segments as segment_files
@@ -22,6 +21,7 @@ from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import FileSnapshots, MemorySnapshots, Snapshot
+from tenure.core.errors import CoordinationError, UsageError
 
 Durability = Literal["fsync", "process", "memory"]
 DURABILITIES: Final[tuple[Durability, ...]] = ("fsync", "process", "memory")

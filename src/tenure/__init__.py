@@ -14,27 +14,87 @@ Knows: which names are public. Must not know: how anything is done.
 
 from __future__ import annotations
 
-from importlib import import_module
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tenure._public import *  # noqa: F403
-else:
+from tenure.core.runtime import lazy
 
-    def __getattr__(name: str) -> object:
-        """Load the public names with the first use of one: the command line and the nodes import ``tenure.cluster`` without them."""
-        if name == "__all__":
-            return __dir__()
-        if name.startswith("_"):
-            raise AttributeError(name)
-        if find_spec(f"tenure.{name}"):
-            return import_module(f"tenure.{name}")
-        value = getattr(import_module("tenure._public"), name, None)
-        if value is None:
-            raise AttributeError(f"module 'tenure' has no attribute {name!r}")
-        globals()[name] = value
-        return value
+__all__ = [
+    "ActionFailed",
+    "CoordinationError",
+    "Coordinator",
+    "Elected",
+    "ElectionOptions",
+    "FencedError",
+    "Indeterminate",
+    "LeaderElector",
+    "LeaderGroupElector",
+    "LeaderLatch",
+    "Lease",
+    "LeaseLost",
+    "LeaseLostError",
+    "NotLeaderError",
+    "Skipped",
+    "StrategicLeaderElector",
+    "Unavailable",
+    "UsageError",
+    "aio",
+    "assert_leader",
+    "connect",
+    "current_lease",
+    "join",
+    "leader_only",
+    "leader_scheduled",
+    "local",
+    "recipes",
+    "serve",
+]
+
+if TYPE_CHECKING:
+    from tenure import aio as aio
+    from tenure import recipes as recipes
+    from tenure._connect import connect, join, local
+    from tenure._serve import serve
+    from tenure.core.coordinator import Coordinator
+    from tenure.core.errors import (
+        CoordinationError,
+        FencedError,
+        Indeterminate,
+        LeaseLostError,
+        NotLeaderError,
+        Unavailable,
+        UsageError,
+    )
+    from tenure.core.lease import Lease
+    from tenure.electors import (
+        ActionFailed,
+        Elected,
+        ElectionOptions,
+        LeaderElector,
+        LeaderGroupElector,
+        LeaderLatch,
+        LeaseLost,
+        Skipped,
+        assert_leader,
+        current_lease,
+        leader_only,
+    )
+    from tenure.jobs.schedule import leader_scheduled
+    from tenure.strategic.elector import StrategicLeaderElector
+else:
+    __getattr__ = lazy.loader(
+        __name__,
+        {
+            "_connect": "connect join local",
+            "_serve": "serve",
+            "core.coordinator": "Coordinator",
+            "core.errors": "CoordinationError UsageError Unavailable Indeterminate LeaseLostError NotLeaderError FencedError",
+            "core.lease": "Lease",
+            "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions leader_only current_lease assert_leader",
+            "electors.results": "Elected Skipped ActionFailed LeaseLost",
+            "jobs.schedule": "leader_scheduled",
+            "strategic.elector": "StrategicLeaderElector",
+        },
+    )
 
     def __dir__() -> list[str]:
-        return sorted(name for name in vars(import_module("tenure._public")) if not name.startswith("_"))
+        return __all__

@@ -1,4 +1,4 @@
-"""Everything that has an asyncio form, under its plain name: ``tenure.aio.LeaderElector`` is ``tenure.AsyncLeaderElector``.
+"""The asyncio forms, under its plain name: ``tenure.aio.LeaderElector`` is ``tenure.electors.AsyncLeaderElector``.
 
 >>> import asyncio, tenure
 >>> async def main() -> None:
@@ -11,28 +11,9 @@ nightly-report
 
 from __future__ import annotations
 
-from tenure.aio_elector import AsyncLeaderElector as LeaderElector
-from tenure.aio_elector import AsyncLeaderGroupElector as LeaderGroupElector
-from tenure.aio_latch import AsyncLeaderLatch as LeaderLatch
-from tenure.cluster import embedded, shared_node
-from tenure.cluster.client import AsyncCoordinator as Coordinator
-from tenure.cluster.client import AsyncLease as Lease
-from tenure.cluster.client import AsyncLeaseSet as LeaseSet
-from tenure.cluster.client import AsyncRecords as Records
-from tenure.cluster.client import AsyncRecordWatch as RecordWatch
-from tenure.cluster.client import AsyncWatch as Watch
-from tenure.cluster.client import ExtendOutcome
-from tenure.cluster.client import connect_async as connect
-from tenure.cluster.client.arguments import Seconds
-from tenure.cluster.client.connect import awaitable
-from tenure.context import assert_leader_async as assert_leader
-from tenure.context import for_tasks
-from tenure.recipes import AsyncLimit as Limit
-from tenure.recipes import AsyncMigrationGate as MigrationGate
-from tenure.recipes import AsyncSupervisor as Supervisor
-from tenure.schedules import AsyncSchedule as Schedule
-from tenure.serving import serve_async as serve
-from tenure.strategic_elector import AsyncStrategicLeaderElector as StrategicLeaderElector
+from typing import TYPE_CHECKING
+
+from tenure.core.runtime import lazy
 
 __all__ = [
     "Coordinator",
@@ -40,15 +21,10 @@ __all__ = [
     "LeaderGroupElector",
     "LeaderLatch",
     "Lease",
-    "LeaseSet",
     "Limit",
     "MigrationGate",
-    "RecordWatch",
-    "Records",
-    "Schedule",
     "StrategicLeaderElector",
     "Supervisor",
-    "Watch",
     "assert_leader",
     "connect",
     "extend_lease",
@@ -58,15 +34,37 @@ __all__ = [
     "serve",
 ]
 
-join = awaitable(embedded.join)
-join_or_connect = awaitable(shared_node.join_or_connect)
+if TYPE_CHECKING:
+    from tenure._connect import connect_async as connect
+    from tenure._connect import join_async as join
+    from tenure._connect import join_or_connect_async as join_or_connect
+    from tenure._connect import local_async as local
+    from tenure._serve import serve_async as serve
+    from tenure.core.coordinator import AsyncCoordinator as Coordinator
+    from tenure.core.lease import AsyncLease as Lease
+    from tenure.electors import AsyncLeaderElector as LeaderElector
+    from tenure.electors import AsyncLeaderGroupElector as LeaderGroupElector
+    from tenure.electors import AsyncLeaderLatch as LeaderLatch
+    from tenure.electors.context import assert_leader_async as assert_leader
+    from tenure.electors.context import extend_lease_async as extend_lease
+    from tenure.recipes import AsyncLimit as Limit
+    from tenure.recipes import AsyncMigrationGate as MigrationGate
+    from tenure.recipes import AsyncSupervisor as Supervisor
+    from tenure.strategic import AsyncStrategicLeaderElector as StrategicLeaderElector
+else:
+    __getattr__ = lazy.loader(
+        __name__,
+        {
+            "_connect": "connect=connect_async join=join_async local=local_async join_or_connect=join_or_connect_async",
+            "_serve": "serve=serve_async",
+            "core.coordinator": "Coordinator=AsyncCoordinator",
+            "core.lease": "Lease=AsyncLease",
+            "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector LeaderLatch=AsyncLeaderLatch",
+            "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
+            "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
+            "strategic": "StrategicLeaderElector=AsyncStrategicLeaderElector",
+        },
+    )
 
-
-def local(*, node_id: str | None = None) -> Coordinator:
-    """Make a coordinator of this process alone, as ``tenure.local`` does. There is nothing to await."""
-    return embedded.local(node_id=node_id).aio
-
-
-async def extend_lease(lease_time: Seconds, name: str | None = None) -> ExtendOutcome:
-    """Extend the lease that this asyncio action runs under: ``tenure.extend_lease`` to await."""
-    return await for_tasks(await assert_leader(name), "tenure.extend_lease").extend(lease_time)
+    def __dir__() -> list[str]:
+        return __all__

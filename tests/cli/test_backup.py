@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tenure.cli.main import run
 from tenure.cluster.backup import decode, encode, new_group_state
-from tenure.cluster.cli.main import run
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.storage import open_storage

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.cli.main import run
+from tenure.cli.main import run
 from tests.cli.support_cli import is_one_line, tenure
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, NodeProcess, free_ports

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.cli import bench, main
+from tenure.cli import bench, main
 from tests.cli.support_cli import start
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_terminals import ports_of

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.cli.doctor import CHECKS, Facts
+import tenure.types
+from tenure.cli.group.doctor import CHECKS, Facts
 from tests.cli.support_cli import tenure as command
 from tests.support_cluster import NodeGroup
 
@@ -61,8 +62,8 @@ def test_the_number_of_members_is_judged() -> None:
 
 
 def test_a_run_that_nears_the_end_of_its_lease_is_found() -> None:
-    def lease(name: str, expires_in: float, session: int) -> tenure.LeaseInfo:
-        return tenure.LeaseInfo(name, 0, 1, "web-1:1", expires_in, 60 - expires_in, 60.0, 1, session, False)
+    def lease(name: str, expires_in: float, session: int) -> tenure.types.LeaseInfo:
+        return tenure.types.LeaseInfo(name, 0, 1, "web-1:1", expires_in, 60 - expires_in, 60.0, 1, session, False)
 
     leases = [lease("report", 5, 0), lease("poll", 5, 7), lease("import", 50, 0)]
     nodes = dict.fromkeys(ADDRESSES, HEALTHY)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.cli import guard as guard_program
+from tenure.cli import guard as guard_program
 from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import fill
 from tests.support import eventually

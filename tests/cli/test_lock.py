@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import tenure as api
-from tenure.cluster.cli import lock
-from tenure.cluster.cli.main import Signalled
+from tenure.cli import lock
+from tenure.cli.main import Signalled
 from tests.cli.support_cli import environ, fill, is_one_line, start, tenure
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
@@ -255,7 +255,7 @@ def test_nor_does_one_that_was_ended_in_the_moment_of_its_grant(coordinator: api
     async def ended_when_granted() -> None:
         signals: asyncio.Queue[int] = asyncio.Queue()
 
-        async def grant() -> api.AsyncLease | None:
+        async def grant() -> api.aio.Lease | None:
             lease = await coordinator.aio.acquire("ended", min_lease_time=60)
             signals.put_nowait(signal.SIGTERM)
             return lease

@@ -9,9 +9,9 @@ from typing import cast
 
 import pytest
 
-from tenure.cluster.cli import lock
-from tenure.cluster.client import AsyncLease
-from tenure.cluster.errors import LeaseLostError
+from tenure.cli import lock
+from tenure.core.errors import LeaseLostError
+from tenure.core.lease import AsyncLease
 from tenure.core.values import Outcome
 
 

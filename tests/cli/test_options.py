@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.cli import revoke
-from tenure.cluster.cli.options import Option, Parser, addresses, count, read_secrets, seconds
-from tenure.cluster.errors import UsageError
+from tenure.cli import revoke
+from tenure.cli.options import Option, Parser, addresses, count, read_secrets, seconds
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
+from tenure.core.errors import UsageError
 from tests.cli.support_cli import environ
 
 pytestmark = pytest.mark.fast
@@ -131,7 +131,7 @@ def test_a_secret_file_that_is_too_long_is_refused_and_never_cut(tmp_path: Path)
 @pytest.mark.shows("H6")
 @pytest.mark.parametrize("encoding", ["ascii", "cp437"])
 def test_output_is_shown_by_a_terminal_without_its_letters(encoding: str) -> None:
-    program = "from tenure.cluster.cli import main; main.COMMANDS['status'] = 'and so on…'; main.run(['--help'], prog='tenure')"
+    program = "from tenure.cli import main; main.COMMANDS['status'] = 'and so on…'; main.run(['--help'], prog='tenure')"
     variables = environ({"PYTHONIOENCODING": encoding})
     shown = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True, check=True)
     assert "and so on?" in shown.stdout

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from tenure.cluster.cli import output
-from tenure.cluster.cli.main import report_error
-from tenure.cluster.cli.output import LINES_MAX, BackgroundWriter, background_stderr, duration, plain, printable, table
+from tenure.cli import output
+from tenure.cli.main import report_error
+from tenure.cli.output import LINES_MAX, BackgroundWriter, background_stderr, duration, plain, printable, table
 from tests.cli.support_cli import fill
 
 pytestmark = pytest.mark.fast

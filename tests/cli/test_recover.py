@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 import tenure
+import tenure.cluster
+from tenure.cli.main import run
 from tenure.cluster import recovery
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import NewGroupState
-from tenure.cluster.cli.main import run
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import BEFORE, RealDisk, refuse_interrupted_recovery, refuse_unmovable
 from tenure.cluster.platform.ports import Env
@@ -26,6 +26,7 @@ from tenure.cluster.raft.formats import encode_member_list, encode_snapshot
 from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.storage import open_storage
 from tenure.cluster.storage.snapshots import slices
+from tenure.core.errors import CoordinationError, UsageError
 from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
 from tests.support_cluster import free_ports
@@ -253,7 +254,7 @@ def test_nor_does_a_process_that_joins_nor_a_restore(
     with pytest.raises(CoordinationError, match="was interrupted"):
         tenure.join(f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
     with pytest.raises(CoordinationError, match="was interrupted"):
-        tenure.join_or_connect(tmp_path / "socket", f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
+        tenure.cluster.join_or_connect(tmp_path / "socket", f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
     assert run(["snapshot", "restore", str(saved), *GROUP, "--data-dir", f"{directory}{end}"], prog="tenure") == 1
     assert "was interrupted" in capsys.readouterr().err
     assert is_untouched(directory)

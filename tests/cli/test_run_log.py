@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.cli.run_log import Run, RunLog, judge, read_runs
+from tenure.cli.group.run_log import Run, RunLog, judge, read_runs
 
 pytestmark = pytest.mark.fast
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import schedules
+from tenure.jobs import schedule as schedules
 from tests.cli.support_cli import tenure as run
 from tests.support import eventually
 from tests.support_cluster import NodeGroup

@@ -7,8 +7,9 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-from tenure.cluster.client import AsyncCoordinator, AsyncLease, Coordinator
 from tenure.cluster.client.backend import RaftBackend, raft_of
+from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.lease import AsyncLease
 from tests.client.fake_cluster import FakeCluster
 from tests.lab.host import SimEnv
 from tests.lab.world import SimWorld

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Indeterminate, Unavailable, UsageError
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, counts, outcome_of, story

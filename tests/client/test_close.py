@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.client import Coordinator
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.errors import LeaseLostError
 from tenure.cluster.protocol.codes import Op
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import LeaseLostError
 from tests.client.support import World, held, story
 
 pytestmark = pytest.mark.fast

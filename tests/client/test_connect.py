@@ -12,14 +12,17 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client import Coordinator, IoThread, connect, connect_async
+from tenure._connect import connect_async
+from tenure.cluster.client.connect import connect
 from tenure.cluster.embedded import LocalNode
-from tenure.cluster.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.secrets import Secret, Secrets
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
+from tenure.core.runtime.address import Address
+from tenure.core.runtime.io_thread import IoThread
 from tests.client.support import World, story
 from tests.support_cluster import free_ports
 

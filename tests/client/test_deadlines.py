@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from tenure.cluster.client.deadlines import RESOLUTION_S, Deadlines
-from tenure.cluster.client.request import Request
+from tenure.cluster.client.link.request import Request
+from tenure.cluster.client.link.timeouts import RESOLUTION_S, Deadlines
 from tests.lab.world import SimWorld
 
 pytestmark = pytest.mark.fast

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tenure import CandidateInfo, Candidates, ElectionResult, FifoStrategy, RankedStrategy
-from tenure.cluster.errors import Indeterminate, Unavailable, UsageError
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import Indeterminate, Unavailable, UsageError
+from tenure.strategic import CandidateInfo, Candidates, ElectionResult, FifoStrategy, RankedStrategy
 from tests.client.fake_cluster import LOST_REPLY, Fate
 from tests.client.support import World, story
 

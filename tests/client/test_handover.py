@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client import AsyncLease
-from tenure.cluster.errors import Indeterminate, LeaseLostError, LossReason, Unavailable
 from tenure.cluster.protocol.codes import Op
+from tenure.core.errors import Indeterminate, LeaseLostError, LossReason, Unavailable
+from tenure.core.lease import AsyncLease
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.client.support import World, held, outcome_of, story
 

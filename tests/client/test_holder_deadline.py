@@ -6,12 +6,12 @@ import logging
 
 import pytest
 
-from tenure.cluster.client import Extended, NotHeld, Unknown
-from tenure.cluster.client.connection import SENT_LOG_MAX, SentLog
-from tenure.cluster.client.lease_state import MARGIN_S
-from tenure.cluster.errors import LeaseLostError
+from tenure.cluster.client.link.connection import SENT_LOG_MAX, SentLog
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import LeaseLostError
+from tenure.core.lease_state import MARGIN_S
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.values import Extended, NotHeld, Unknown
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, story
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.errors import AuthenticationError, Indeterminate, Unavailable
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import AuthenticationError, Indeterminate, Unavailable
 from tests.client.fake_cluster import Fate
 from tests.client.support import World, outcome_of, story
 

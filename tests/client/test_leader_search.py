@@ -7,8 +7,15 @@ import random
 
 import pytest
 
-from tenure.cluster.client.leader_search import HEDGE_S, HURRY_S, PAUSE_MAX_S, PAUSE_MIN_S, SCOUT_STALE_S, LeaderSearch
-from tenure.cluster.errors import AuthenticationError
+from tenure.cluster.client.link.leader_search import (
+    HEDGE_S,
+    HURRY_S,
+    PAUSE_MAX_S,
+    PAUSE_MIN_S,
+    SCOUT_STALE_S,
+    LeaderSearch,
+)
+from tenure.core.errors import AuthenticationError
 from tests.client.support import World, story
 
 pytestmark = pytest.mark.fast

@@ -7,10 +7,10 @@ from datetime import datetime, timezone
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.client import LeaderGroupState, LeaderState
-from tenure.cluster.errors import ProtocolError, Unavailable, UsageError
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
+from tenure.core.errors import ProtocolError, Unavailable, UsageError
+from tenure.core.values import LeaderGroupState, LeaderState
 from tests.client.fake_cluster import LOST_REPLY, Fate
 from tests.client.support import World, outcome_of, story
 

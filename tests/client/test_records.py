@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.client.support import World, outcome_of, story
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from tenure import CandidateInfo
-from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES
+from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import TOKEN_MAX
 from tenure.core.values import Outcome
+from tenure.strategic import CandidateInfo
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.client.support import World, story
 from tests.client.test_elected_acquire import FIFO, stand

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable
 from tenure.cluster.protocol.codes import Op
+from tenure.core.errors import Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, Fate
 from tests.client.support import World, armed, held, outcome_of, story

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.client import AsyncLease
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Unavailable
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import Unavailable
+from tenure.core.lease import AsyncLease
 from tenure.core.limits import CLOCK_DRIFT
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.client.support import World, story
@@ -371,7 +371,7 @@ def test_a_session_lives_while_an_acquisition_waits_for_it() -> None:
 
 @pytest.mark.shows("A9")
 def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.client.dispatcher.IN_FLIGHT_MAX", 5)
+    monkeypatch.setattr("tenure.cluster.client.link.dispatcher.IN_FLIGHT_MAX", 5)
 
     async def tell(world: World) -> None:
         lease = await held(world, "job", 3)

@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from tenure.cluster.client import Extended
-from tenure.cluster.errors import LeaseLostError
 from tenure.cluster.protocol.codes import Op
+from tenure.core.errors import LeaseLostError
+from tenure.core.values import Extended
 from tests.client.fake_cluster import Fate
 from tests.client.support import World, story
 from tests.client.test_renewal import held

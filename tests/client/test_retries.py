@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Indeterminate, ProtocolError, Unavailable
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.errors import Indeterminate, ProtocolError, Unavailable
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.client.support import World, outcome_of, story
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Indeterminate
 from tenure.cluster.protocol.codes import Op
+from tenure.core.errors import Indeterminate
 from tests.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.client.support import World, story
 from tests.client.test_renewal import held

@@ -19,14 +19,16 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.client import AsyncLease, Lease, arguments, renewal
+from tenure.cluster.client import renewal
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.client.request import RequestState
-from tenure.cluster.client.results import ThreadWaiter
-from tenure.cluster.errors import LossReason
+from tenure.cluster.client.link.request import RequestState
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
+from tenure.core import arguments
+from tenure.core.errors import LossReason
+from tenure.core.lease import AsyncLease, Lease
+from tenure.core.runtime.waiters import ThreadWaiter
 from tenure.core.values import Extended, Outcome
 from tests.client.support import World, story
 from tests.client.test_renewal import held
@@ -105,7 +107,7 @@ class Turns:
 
     def acquisition(self) -> tuple[AcquireRequest, ThreadWaiter]:
         spec = arguments.acquire_spec((b"job",), LEASE_S, 10 * LEASE_S, 1, 0, True, None, None, b"me")
-        with patch("tenure.cluster.client.results._blocked_loop_reported", True):
+        with patch("tenure.core.runtime.waiters._blocked_loop_reported", True):
             return AcquireRequest(self.client.sessions, spec, 5.0), ThreadWaiter(self.client.dispatcher.wake_soon)
 
     def acquire_up_to_the_grant(self, request: AcquireRequest, waiter: ThreadWaiter) -> None:

@@ -14,9 +14,11 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client import Coordinator, Extended, Lease
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import LeaseLostError, UsageError
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import LeaseLostError, UsageError
+from tenure.core.lease import Lease
+from tenure.core.values import Extended
 from tests.client.support import counts
 from tests.support import eventually
 

@@ -12,10 +12,11 @@ from datetime import timedelta
 import pytest
 
 import tenure
-from tenure.cluster.client import Coordinator, LeaseEvent, WatchGap
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.server import events as events_module
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import Unavailable, UsageError
+from tenure.core.values import LeaseEvent, WatchGap
 from tests.client.support import counts
 from tests.support import eventually
 

@@ -12,24 +12,17 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
-from tenure.cluster.client.arguments import AcquireSpec, read_metadata
-from tenure.cluster.client.coordinator import Coordinator
-from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.io_thread import IoThread
-from tenure.cluster.client.lease_state import LeaseState, local_deadline
-from tenure.cluster.client.results import Awaited
-from tenure.cluster.errors import (
-    CoordinationError,
-    LossReason,
-    closing_error,
-    fenced_error,
-    lost_error,
-    version_error,
-)
+from tenure.core.arguments import AcquireSpec, read_metadata
 from tenure.core.backend import TIMEOUT_S, Backend, Write
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import LeaseState, local_deadline
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import LoopEnv, default_node_id
+from tenure.core.runtime.io_thread import IoThread
+from tenure.core.runtime.waiters import Awaited
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
 
 POLL_S = 0.005

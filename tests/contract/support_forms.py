@@ -10,6 +10,8 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 import tenure
+import tenure.electors
+import tenure.errors
 from tenure import ElectionOptions
 from tenure.core.runtime.env import new_loop
 
@@ -117,7 +119,7 @@ class Call(ABC):
         raise AssertionError("this form cannot be cancelled from outside")
 
 
-def lost(call: Call) -> tuple[Any, BaseException | None, int, tenure.LossReason]:
+def lost(call: Call) -> tuple[Any, BaseException | None, int, tenure.errors.LossReason]:
     """Return value, cause, token and reason of a run whose lease was lost."""
     result = call.result()
     assert isinstance(result, tenure.LeaseLost), result
@@ -298,7 +300,7 @@ class Blocking(Form):
 
 class Futures(Blocking):
     name = "future"
-    kind = tenure.FutureLeaderElector
+    kind = tenure.electors.FutureLeaderElector
 
     def start(self, coordinator: Any, name: str, work: Work, *, result: bool = False, **options: Any) -> Call:
         return FutureCall(self.method(coordinator, result, **options)(name, work.run_future))
@@ -306,7 +308,7 @@ class Futures(Blocking):
 
 class Threads(Blocking):
     name = "thread"
-    kind = tenure.ThreadLeaderElector
+    kind = tenure.electors.ThreadLeaderElector
 
     def start(self, coordinator: Any, name: str, work: Work, *, result: bool = False, **options: Any) -> Call:
         elector = self.elector(coordinator, **options)
@@ -333,7 +335,7 @@ class LoopThread:
 
 class Asyncio(Form):
     name = "asyncio"
-    kind = tenure.AsyncLeaderElector
+    kind = tenure.electors.AsyncLeaderElector
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop

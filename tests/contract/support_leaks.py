@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from tenure._background import background
+from tenure.electors.background import background
 from tests.client.support import under_way
 from tests.contract.support_forms import PATIENCE_S
 from tests.support import eventually

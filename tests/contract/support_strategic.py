@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import tenure
+import tenure.strategic
 from tenure import ElectionOptions
 from tests.contract.support_forms import Asyncio, Blocking, Form
 
@@ -21,7 +22,7 @@ class _Strategic(Form):
     def elector(self, coordinator: Any, *, listeners: Iterable[Any] = (), **options: Any) -> Any:
         named = ElectionOptions(**{"node_id": f"candidate-{next(_candidates)}", **options})
         return self.kind(
-            coordinator, named, strategy=tenure.FifoStrategy(), claim_timeout=0, listeners=listeners
+            coordinator, named, strategy=tenure.strategic.FifoStrategy(), claim_timeout=0, listeners=listeners
         )
 
 
@@ -30,4 +31,4 @@ class StrategicBlocking(_Strategic, Blocking):
 
 
 class StrategicAsyncio(_Strategic, Asyncio):
-    kind = tenure.AsyncStrategicLeaderElector
+    kind = tenure.strategic.AsyncStrategicLeaderElector

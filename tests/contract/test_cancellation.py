@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from tenure import LeaseLostError, LossReason
+from tenure import LeaseLostError
+from tenure.errors import LossReason
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Asyncio, Form, Work, lost
 from tests.support import eventually

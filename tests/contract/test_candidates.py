@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import CandidateInfo, FifoStrategy, RankedStrategy, UsageError
+import tenure.strategic
+from tenure import UsageError
 from tenure.core.values import Outcome
+from tenure.strategic import CandidateInfo, FifoStrategy, RankedStrategy
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 from tests.support import eventually
@@ -63,7 +65,7 @@ def test_an_election_explains_itself_and_grants_nothing(ways: Coordinators, form
     for node_id, rank in (("a", 2), ("b", 1)):
         form.verb(ways.one, "register_candidate", name, CandidateInfo(node_id, rank=rank))
     result = form.verb(ways.other, "elect", name, RankedStrategy())
-    assert result == tenure.ElectionResult("b", {"b": -1.0, "a": -2.0}, {})
+    assert result == tenure.strategic.ElectionResult("b", {"b": -1.0, "a": -2.0}, {})
     assert form.is_free(ways.one, name)
 
 
@@ -89,8 +91,8 @@ def test_two_who_take_themselves_for_the_winner_are_one(ways: Coordinators, form
         def __init__(self, node_id: str) -> None:
             self._node_id = node_id
 
-        def elect(self, candidates: tenure.Candidates, /) -> tenure.ElectionResult:
-            return tenure.ElectionResult(self._node_id, {self._node_id: 0.0})
+        def elect(self, candidates: tenure.strategic.Candidates, /) -> tenure.strategic.ElectionResult:
+            return tenure.strategic.ElectionResult(self._node_id, {self._node_id: 0.0})
 
     for node_id in ("a", "b"):
         form.verb(ways.one, "register_candidate", name, CandidateInfo(node_id))

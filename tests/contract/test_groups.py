@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.electors
+import tenure.types
 from tenure import Elected, ElectionOptions, Skipped
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Call, Form, Work
@@ -28,7 +30,7 @@ def ended(*runs: tuple[Call, Work]) -> list[Any]:
 
 
 def waiters(way: Any, name: str) -> int:
-    state: tenure.LeaderGroupState = way.group_state(name, consistent=True)
+    state: tenure.types.LeaderGroupState = way.group_state(name, consistent=True)
     return state.waiters
 
 
@@ -134,7 +136,7 @@ def test_the_state_of_a_group_is_the_electors_own_view(ways: Coordinators, form:
     def seen() -> Any:
         if form.name == "blocking":
             return tenure.LeaderGroupElector(ways.other, options).for_tenant("acme").group_state(name, consistent=True)
-        elector = tenure.AsyncLeaderGroupElector(ways.other, options).for_tenant("acme")
+        elector = tenure.electors.AsyncLeaderGroupElector(ways.other, options).for_tenant("acme")
         return asyncio.run(elector.group_state(name, consistent=True))
 
     free = seen()

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from tenure import Extended, LeaseLostError, LossReason, UsageError
+from tenure import LeaseLostError, UsageError
+from tenure.errors import LossReason
+from tenure.types import Extended
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 from tests.support import eventually

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster.client
-from tenure import AsyncLeaderLatch, LeaderLatch, UsageError
+from tenure import LeaderLatch, UsageError
+from tenure.electors import AsyncLeaderLatch
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import PATIENCE_S, LoopThread
 from tests.support import eventually
@@ -147,7 +147,7 @@ def test_a_latch_that_lost_its_lease_says_so_and_stands_in_line_again(
     latch.do("start", name)
     assert latch.leads()
     successor = tenure.LeaderElector(ways.other, tenure.ElectionOptions(wait_time=20))
-    with tenure.cluster.client.connect(ways.endpoints, role="admin") as operator:
+    with tenure.connect(ways.endpoints, role="admin") as operator:
         seen: list[list[str]] = []
         following = threading.Thread(target=lambda: successor.run_if_leader(name, lambda: seen.append([*story.told])))
         following.start()

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tenure import Extended, LeaseLostError, NotHeld, UsageError
+from tenure import LeaseLostError, UsageError
+from tenure.types import Extended, NotHeld
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 from tests.support import eventually

@@ -7,9 +7,8 @@ import dataclasses
 import pytest
 
 import tenure
-import tenure.cluster.client
-from tenure import ElectionEvent, ElectionListener
-from tenure.listeners import flush
+from tenure.observe import ElectionEvent, ElectionListener
+from tenure.observe.listeners import flush
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
@@ -106,7 +105,7 @@ def test_a_revocation_is_told_as_the_reason_of_the_loss(ways: Coordinators, form
     notes, work = Notes(), Work(stubborn=True)
     call = form.start(ways.one, name, work, result=True, listeners=[notes])
     work.wait_started()
-    with tenure.cluster.client.connect(ways.endpoints, role="admin") as operator:
+    with tenure.connect(ways.endpoints, role="admin") as operator:
         assert operator.revoke(name) == 1
     lost = events(name, work.lease, ("elected", "", None), ("lost", "revoked", None))
     eventually(lambda: notes.told == lost, within_s=20, what="told while the work runs")

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 import tenure
-from tenure import Indeterminate, LeaseEvent, Unavailable
+from tenure import Indeterminate, Unavailable
+from tenure.types import LeaseEvent
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from tenure import FencedError, Record, UsageError, VersionConflictError
+from tenure import FencedError, UsageError
+from tenure.errors import VersionConflictError
+from tenure.types import Record
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster.client
-from tenure import LossReason, NotHeld, NotLeaderError, UsageError
+import tenure.electors
+from tenure import NotLeaderError, UsageError
+from tenure.errors import LossReason
+from tenure.types import NotHeld
 from tests.contract.conftest import FORMS, Coordinators
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
@@ -20,7 +22,7 @@ pytestmark = pytest.mark.parametrize("ways", ["embedded", "client"], indirect=Tr
 
 @pytest.fixture
 def operator(ways: Coordinators) -> Iterator[Any]:
-    with tenure.cluster.client.connect(ways.endpoints, role="admin") as coordinator:
+    with tenure.connect(ways.endpoints, role="admin") as coordinator:
         yield coordinator
 
 
@@ -97,7 +99,7 @@ def test_revoking_needs_the_admin_role(ways: Coordinators, form: Form, name: str
 @pytest.mark.shows("rule 7")
 def test_a_verified_leader_is_what_the_raft_group_says(ways: Coordinators, name: str, operator: Any) -> None:
     async def in_a_task() -> None:
-        async with tenure.AsyncLeaderElector(ways.one, tenure.ElectionOptions(on_lost="signal")).leading(name) as lease:
+        async with tenure.electors.AsyncLeaderElector(ways.one, tenure.ElectionOptions(on_lost="signal")).leading(name) as lease:
             assert await tenure.aio.assert_leader(verify=True) is lease
             with pytest.raises(UsageError, match=r"tenure\.aio\.assert_leader"):
                 tenure.assert_leader(verify=True)

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tenure import ActionFailed, Elected, LeaseLost, LeaseLostError, LossReason, NotLeaderError, Skipped
+from tenure import ActionFailed, Elected, LeaseLost, LeaseLostError, NotLeaderError, Skipped
+from tenure.errors import LossReason
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually

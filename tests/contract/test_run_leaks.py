@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.types
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import PATIENCE_S, Call, Form, Work
 from tests.contract.support_leaks import Count, batches
+from tests.core.test_interrupts import interrupted_at
 from tests.support import eventually
-from tests.tenure.test_interrupts import interrupted_at
 
 # A blocking run takes at least this many instructions of ours.
 INSTRUCTIONS = 150
@@ -62,7 +63,7 @@ def interrupt(when: Callable[[], object]) -> threading.Thread:
 
 def waits(form: Form, coordinator: Any, name: str) -> bool:
     """Return whether somebody waits for the name, in line or as a candidate."""
-    state: tenure.LeaderState = coordinator.state(name)
+    state: tenure.types.LeaderState = coordinator.state(name)
     return state.waiters == 1 if form.queues else len(coordinator.candidates(name)) == 1
 
 

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import schedules
+import tenure.electors
+import tenure.jobs
+from tenure.jobs import schedule as schedules
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
@@ -25,8 +27,8 @@ def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any)
     async def note(at: datetime) -> None:
         due.append(at)
 
-    async def begin() -> tenure.AsyncSchedule:
-        made = tenure.leader_scheduled(tenure.AsyncLeaderElector(way), name, **rhythm)(note)
+    async def begin() -> tenure.jobs.AsyncSchedule:
+        made = tenure.leader_scheduled(tenure.electors.AsyncLeaderElector(way), name, **rhythm)(note)
         made.start()
         return made
 

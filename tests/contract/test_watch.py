@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster.client
-from tenure import LeaseEvent, WatchGap
 from tenure.cluster.client.lease_history import HistoryListing
+from tenure.types import LeaseEvent, WatchGap
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Form
 
@@ -97,7 +96,7 @@ def test_the_end_of_a_lease_has_its_name(ways: Coordinators, form: Form, name: s
 @pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
 def test_revocations_say_whether_by_force(ways: Coordinators, form: Form, name: str) -> None:
     watch = form.verb(ways.one, "watch", name)
-    with tenure.cluster.client.connect(ways.endpoints, role="admin") as operator:
+    with tenure.connect(ways.endpoints, role="admin") as operator:
         form.acquire(ways.one, name)
         operator.revoke(name)
         (revoked,) = operator.lease_history(name)

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.cli.main import actions_of, make_parser
-from tenure.cluster.cli.node import read_config
+from tenure.cli.group.node import read_config
+from tenure.cli.main import actions_of, make_parser
 from tests.cli.support_cli import environ, start, tenure
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_terminals import Reader, needs, ports_of

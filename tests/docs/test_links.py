@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.cli.main import COMMANDS, actions_of, make_parser
-from tenure.cluster.cli.options import Action
+from tenure.cli.main import COMMANDS, actions_of, make_parser
+from tenure.cli.options import Action
 from tests.docs.markdown import anchors, blocks, examples, links, markdown_files
 from tests.house import ROOT, read
 

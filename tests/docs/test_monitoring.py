@@ -18,8 +18,8 @@ from tests.system.support_metrics import scrape
 PAGE = "docs/monitoring.md"
 WORKER = """
 import tenure
-from tenure.listeners import flush
-from tenure.metrics import PrometheusMetrics
+from tenure.observe.listeners import flush
+from tenure.observe.metrics import PrometheusMetrics
 
 with tenure.local() as coordinator:
     tenure.LeaderElector(coordinator, metrics=PrometheusMetrics()).run_if_leader("report", lambda: None)

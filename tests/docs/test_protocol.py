@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.client.values import Row
+from tenure.cluster.client.rows import Row
 from tenure.cluster.protocol.codes import Event, Limit, Op, Status
 from tenure.cluster.protocol.operations import ARGUMENTS
 from tests.house import read

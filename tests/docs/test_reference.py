@@ -10,7 +10,7 @@ import re
 import pytest
 
 import tenure
-from tenure.cluster.cli.main import COMMANDS
+from tenure.cli.main import COMMANDS
 from tests.docs.markdown import markdown_files, rows, sentences
 from tests.house import ROOT, files, nodes, read
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from tests.docs.markdown import examples
-from tests.tenure.support_plugin import run_pytest
+from tests.testing.support_plugin import run_pytest
 
 FILE = "docs/testing-your-code.md"
 

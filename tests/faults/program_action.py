@@ -11,6 +11,7 @@ import sys
 from typing import Any, cast
 
 import tenure
+import tenure.electors
 
 
 def _say(**found: Any) -> None:
@@ -46,7 +47,7 @@ def blocking(endpoints: str, name: str, lease_s: float) -> str:
 def on_a_loop(endpoints: str, name: str, lease_s: float) -> str:
     async def run() -> str:
         async with await tenure.aio.connect(endpoints) as coordinator:
-            elector = tenure.AsyncLeaderElector(coordinator, _options(lease_s))
+            elector = tenure.electors.AsyncLeaderElector(coordinator, _options(lease_s))
             return type(await elector.run_if_leader_result(name, async_work)).__name__
 
     return asyncio.run(run())

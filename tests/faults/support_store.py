@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import tenure
+import tenure.fencing
 from tenure.core.runtime.env import boot_clock
 from tests.history.recorder import Record
 
@@ -35,7 +36,7 @@ class Store(socketserver.ThreadingTCPServer):
         self.events: list[Record] = []
         self._value = 0
         self._lock = threading.Lock()
-        self._gate = tenure.FencingGate() if fenced else None
+        self._gate = tenure.fencing.FencingGate() if fenced else None
 
     @property
     def port(self) -> int:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 import tenure
-import tenure.cluster.client
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -32,7 +31,7 @@ def test_an_embedded_leader_whose_process_cannot_breathe(tmp_path: Path, caplog:
             tenure.join(here.address, group.endpoints.split(","), ephemeral=True) as embedded,
             tenure.connect([node.address for node in there]) as client,
         ):
-            with tenure.cluster.client.connect(group.endpoints, role="admin") as operator:
+            with tenure.connect(group.endpoints, role="admin") as operator:
                 operator.transfer_leadership(here.address)
             eventually(lambda: embedded.status().leader == here.address, 20, "this process leads")
             term = embedded.status().term

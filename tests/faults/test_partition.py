@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.errors
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.runtime.env import boot_clock
 from tests.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
@@ -103,7 +104,7 @@ def test_a_holder_that_is_cut_off_learns_why_it_lost_its_lease(group: LinkedGrou
         for node in group.nodes:
             group.links.part(CLIENT, node.address)
         assert lease.lost.wait(20.0)
-        assert lease.lost.reason is tenure.LossReason.UNREACHABLE
+        assert lease.lost.reason is tenure.errors.LossReason.UNREACHABLE
         assert re.match(r"last renewed [234]\.\d s ago; 127\.0\.0\.1:\d+", lease.lost.detail), lease.lost.detail
         holder.close(limit=0)
 

@@ -14,7 +14,8 @@ import threading
 from pathlib import Path
 
 import tenure
-from tenure.cluster.cli.child_process import end_with_parent
+import tenure.types
+from tenure.cli.child_process import end_with_parent
 from tests.faults.support_event_log import EventLog
 from tests.faults.support_store import StoreClient
 
@@ -107,7 +108,7 @@ class Worker:
     def _extend(self, lease: tenure.Lease, lease_s: float | None) -> None:
         number = self._diary.call(self._args.me, "extend", [lease.name], token=lease.token)
         outcome = lease.extend(lease_s)
-        found = {tenure.Extended: "ok", tenure.NotHeld: "no"}.get(type(outcome), "unknown")
+        found = {tenure.types.Extended: "ok", tenure.types.NotHeld: "no"}.get(type(outcome), "unknown")
         self._diary.returned(number, found)
 
     def _release(self, lease: tenure.Lease) -> None:

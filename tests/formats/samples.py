@@ -12,10 +12,8 @@ from typing import Any
 
 from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.client import CandidateInfo, arguments
 from tenure.cluster.client.election.candidates import encoded
 from tenure.cluster.client.handover import ExportedLease
-from tenure.cluster.client.schedules import Control, RunLog, control_key, log_key
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
@@ -27,9 +25,12 @@ from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
 from tenure.cluster.raft import formats, messages
 from tenure.cluster.storage import journal_format, open_storage
+from tenure.core import arguments
 from tenure.core import limits as argument_limits
+from tenure.core.candidates import CandidateInfo
+from tenure.core.schedule_records import Control, RunLog, control_key, log_key
 from tenure.core.values import Outcome
-from tenure.migration import record_key, record_value
+from tenure.recipes.migration import record_key, record_value
 from tests.net.test_handshake import shake
 from tests.raft.lab import World
 from tests.server.test_retries import Client, turns

@@ -13,7 +13,6 @@ from tenure.cluster import _peer
 from tenure.cluster._codec import encode
 from tenure.cluster._table import LeaseTable
 from tenure.cluster._wire import FrameReader, RequestQueue, WireError
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake, Refused
 from tenure.cluster.net.secrets import Secrets, parse_secrets
 from tenure.cluster.platform.ports import Hello, Welcome
@@ -24,6 +23,7 @@ from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage import meta, snapshots
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.replay import Segment, replay
+from tenure.core.errors import UsageError
 from tests.fuzz.fuzzer import Target
 from tests.storage.test_damage import segments_of, written
 from tests.table.encoding import batch

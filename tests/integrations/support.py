@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client import Record, Records
+from tenure.core.records import Records
+from tenure.core.values import Record
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support_cluster import NodeGroup

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.listeners import flush
+from tenure.observe.listeners import flush
 from tests.docs.markdown import examples
 
 pytest.importorskip("opentelemetry.sdk")

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from math import inf
 from typing import Any
 
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Disk
+from tenure.core.runtime.address import Address
 from tests.lab.disk import SimDisk
 from tests.lab.network import Listening, Network
 

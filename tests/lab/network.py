@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.platform.address import Address
+from tenure.core.runtime.address import Address
 
 if TYPE_CHECKING:
     from tests.lab.host import Host

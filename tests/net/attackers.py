@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.core.runtime.address import Address
 
 PATIENCE_S = 30.0
 

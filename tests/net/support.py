@@ -14,10 +14,10 @@ from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.cluster.protocol.codec import frame
+from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import new_loop
 from tests.support_cluster import free_ports
 

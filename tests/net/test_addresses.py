@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net import check_exposure
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.node import NodeConfig
-from tenure.cluster.platform.address import Address
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 
 pytestmark = pytest.mark.fast
 

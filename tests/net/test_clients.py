@@ -14,11 +14,11 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from tenure.cluster.errors import AuthenticationError, ProtocolError, UsageError
 from tenure.cluster.net import open_client
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
+from tenure.core.errors import AuthenticationError, ProtocolError, UsageError
+from tenure.core.runtime.address import Address
 from tests.net.support import SECRET, Node, Raw, addresses, client, mesh, run, until
 
 pytestmark = pytest.mark.fast

@@ -12,7 +12,7 @@ import pytest
 _SHORTAGE = """
 import asyncio, logging, os, resource, socket, sys
 
-from tenure.cluster.platform.address import Address
+from tenure.core.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv, new_loop
 from tenure.cluster.net import open_client, pending_handshakes
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
@@ -97,7 +97,7 @@ def test_after_a_shortage_of_descriptors_the_door_is_open_again(loop: str) -> No
 _FULL_OF_STRANGERS = """
 import asyncio, logging, os, resource, socket, sys
 
-from tenure.cluster.platform.address import Address
+from tenure.core.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv, new_loop
 from tenure.cluster.net import open_client
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS

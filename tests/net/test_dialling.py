@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
+from tenure.core.runtime.address import Address
 from tests.net.support import Node, formed, run
 from tests.support_cluster import free_ports
 

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tenure.cluster.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tenure.cluster.net.handshake import (
     NONCE_BYTES,
     AcceptorHandshake,
@@ -25,6 +24,7 @@ from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES
+from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tests.net.support import quick
 
 pytestmark = pytest.mark.fast

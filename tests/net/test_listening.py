@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net import open_client
 from tenure.cluster.net.connection import SharedConnection
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.sockets import open_sockets
+from tenure.core.errors import UsageError
+from tenure.core.runtime.address import Address
 from tests.net.support import SECRET, Node, addresses, client, formed, run, until
 from tests.unprivileged import run_as_anybody
 
@@ -172,7 +172,7 @@ def test_an_address_that_cannot_be_used_is_said_at_once(listen: str, text: str, 
 
 PRIVILEGED_PORT = """
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 from tests.net.support import Node, addresses, run
 from tests.unprivileged import become_anybody
 

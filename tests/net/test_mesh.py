@@ -6,13 +6,13 @@ import logging
 
 import pytest
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.net import dialer as dialer_module
 from tenure.cluster.net import mesh as mesh_module
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES
+from tenure.core.errors import UsageError
 from tests.net.support import Node, Raw, addresses, formed, mesh, run, until
 
 pytestmark = pytest.mark.fast

@@ -12,10 +12,10 @@ from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net import mesh as mesh_module
 from tenure.cluster.net.mesh import PEER_UNHEARD_S, PING, FrameSink, PeerStream, refuse_second
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.core.runtime.address import Address
 from tests.lab.world import SimWorld
 from tests.net.support import Node, Raw, addresses, formed, run, until
 

@@ -13,11 +13,11 @@ import pytest
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.pending_handshakes import DIFFERENT_MAX, REPEAT_S, LogThrottle
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES
+from tenure.core.runtime.address import Address
 from tests.net.support import Node, Raw, addresses, client, mesh, run, until
 from tests.net.test_clients import opened
 

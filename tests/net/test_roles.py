@@ -6,13 +6,13 @@ import logging
 
 import pytest
 
-from tenure.cluster.client.connector import TcpConnector
-from tenure.cluster.errors import AuthenticationError, UsageError
+from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.net import open_client
 from tenure.cluster.net.secrets import ROLES, SECRET_MAX_BYTES, Secrets, parse_secrets
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
+from tenure.core.errors import AuthenticationError, UsageError
+from tenure.core.runtime.address import Address
 from tests.net.support import Node, addresses, client, formed, mesh, run, until
 
 pytestmark = pytest.mark.fast

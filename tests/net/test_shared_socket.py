@@ -18,9 +18,9 @@ import pytest
 
 from tenure.cluster.net import open_client
 from tenure.cluster.net.connection import SharedConnection, SocketConnection
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import frame, pack
+from tenure.core.runtime.address import Address
 from tests.net.support import SECRET, client, mesh, run, until
 
 pytestmark = [pytest.mark.fast, pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")]

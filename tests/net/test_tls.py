@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client import connect
-from tenure.cluster.errors import AuthenticationError, CoordinationError, UsageError
+from tenure.cluster.client.connect import connect
 from tenure.cluster.net import open_client
 from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import TLS_HANDSHAKE_MAX_BYTES
+from tenure.core.errors import AuthenticationError, CoordinationError, UsageError
+from tenure.core.runtime.address import Address
 from tests.certificates import HOST, Authority, options
 from tests.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, until
 
@@ -343,7 +343,7 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
         (Tls(str(nothing), good.key, good.ca), "cannot be used"),
         (Tls(good.cert, good.key, str(nothing)), "holds no certificate"),
         (Tls(good.cert, good.key, str(marked)), "begins with a byte order mark"),
-        ("tls", "must be a tenure.Tls, not str"),
+        ("tls", "must be a tenure.cluster.Tls, not str"),
     ]
     for tls, text in wrong:
         with pytest.raises(UsageError) as caught:

@@ -140,7 +140,7 @@ def test_the_wheel_says_what_it_needs(built: Built) -> None:
     assert "Requires-Dist: uvloop" in metadata
     assert "Requires-Python: >=3.10" in metadata
     assert "License-Expression: MIT" in metadata
-    assert "tenure = tenure.cluster.__main__:main" in scripts
+    assert "tenure = tenure.cli.entry:main" in scripts
     assert "[pytest11]\ntenure = pytest_tenure" in scripts
 
 

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, cast
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.ports import Hello, PeerNetwork, boot_of
 from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.messages import decode
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.storage import Storage, open_storage
+from tenure.core.errors import CoordinationError
 from tests.lab.disk import SimDisk
 from tests.lab.loop import VirtualLoop
 from tests.lab.stepped import START_S, SteppedEnv, SteppedTimer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 from tests.raft.lab import World
 from tests.raft.member_requests import exchange, grown, members, ready
 

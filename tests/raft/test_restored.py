@@ -10,8 +10,8 @@ import pytest
 
 from tenure.cluster import recovery
 from tenure.cluster.backup import NewGroupState
-from tenure.cluster.errors import UsageError
 from tenure.cluster.protocol.codec import pack
+from tenure.core.errors import UsageError
 from tests.lab.disk import SimDisk
 from tests.raft.lab import LabEnv, World
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 from tests.raft.lab import LabNode, World
 from tests.raft.member_requests import change, exchange, grown, members, ready
 

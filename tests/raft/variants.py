@@ -13,7 +13,6 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.raft import node, snapshots
 from tenure.cluster.raft.elections import Elections
 from tenure.cluster.raft.follower import FollowerLog
@@ -27,6 +26,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import Identity, SnapshotReceiver
+from tenure.core.errors import CoordinationError
 from tests.raft.safety_checker import ListMachine
 
 logger = logging.getLogger(__name__)

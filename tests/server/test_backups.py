@@ -10,18 +10,19 @@ from typing import Any
 import pytest
 
 from tenure.cluster.backup import decode, describe, new_group_state
-from tenure.cluster.client import Coordinator, IoThread
+from tenure.cluster.client.admin.backup_download import fetch_backup
 from tenure.cluster.client.backend import RaftBackend, raft_of
-from tenure.cluster.client.backup_download import fetch_backup
 from tenure.cluster.embedded import LocalConnector, LocalNode
-from tenure.cluster.errors import Unavailable, UsageError
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
+from tenure.core.runtime.io_thread import IoThread
 from tests.support import eventually
 
 SAID = {

@@ -7,7 +7,6 @@ from typing import Any, cast
 
 import pytest
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
@@ -17,6 +16,7 @@ from tenure.cluster.raft.formats import encode_snapshot
 from tenure.cluster.server import format_level
 from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
+from tenure.core.errors import CoordinationError
 from tests.raft.lab import LabNode, World
 from tests.raft.variants import PASSES_OVER, WHOLE, Variant
 

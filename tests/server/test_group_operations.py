@@ -10,12 +10,12 @@ import pytest
 import tenure
 from tenure.cluster.client.replies import refusal
 from tenure.cluster.embedded import LocalNode
-from tenure.cluster.errors import CoordinationError, Unavailable, UsageError
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.server.handlers import change_group
 from tenure.cluster.server.validation import fault
+from tenure.core.errors import CoordinationError, Unavailable, UsageError
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tests.server.test_hostile_requests import Talker
 from tests.server.test_retries import on_a_node

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.strategic
 from tenure.cluster.client.backend import raft_of
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codec import pack
@@ -40,7 +41,7 @@ def test_no_answer_shows_the_key_of_another_client() -> None:
     """With the key, a client could report the holder as dead."""
     assert {query[0] for query in QUERIES} | SHOW_NOTHING == set(ARGUMENTS) - LOGGED, "add the new request to one of the two"
     with tenure.local() as holder:
-        assert holder.register_candidate("job", tenure.CandidateInfo("holder"), only_if_absent=True)
+        assert holder.register_candidate("job", tenure.strategic.CandidateInfo("holder"), only_if_absent=True)
         lease = holder.acquire("job", auto_extend=True)
         assert lease is not None
         holder.records.put("job", b"value", lease=lease)

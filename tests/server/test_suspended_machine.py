@@ -7,10 +7,10 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
-from tenure.cluster.client import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
+from tenure.core.coordinator import Coordinator
 from tests.client.fake_cluster import pause
 from tests.lab.loop import VirtualLoop
 

@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 from tenure.cluster.embedded import LocalNode
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.node import Node, NodeConfig
-from tenure.cluster.platform.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WALL_MAX_MS
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.address import Address
 from tests.raft.lab import LabNode, World
 from tests.server.test_format_levels import Bound
 

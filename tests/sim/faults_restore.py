@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 from tenure.cluster import recovery
 from tenure.cluster.backup import Backup, new_group_state
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.storage import offline
+from tenure.core.errors import CoordinationError
 from tests.sim.kinds import Count, Fault
 from tests.sim.node import SimNode, restarted
 from tests.sim.violation import Violation

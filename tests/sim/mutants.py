@@ -12,9 +12,8 @@ from typing import Any
 from unittest.mock import patch
 
 from tenure.cluster import backup
-from tenure.cluster.client import lease_state
-from tenure.cluster.client.connection import NodeConnection
-from tenure.cluster.client.leader_link import LeaderLink
+from tenure.cluster.client.link.connection import NodeConnection
+from tenure.cluster.client.link.leader_link import LeaderLink
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.server import context as context_module
@@ -25,6 +24,7 @@ from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.server import Server
 from tenure.cluster.server.wait_handler import WaitHandler
+from tenure.core import lease_state
 from tests.sim.model_table import in_place, table_of
 from tests.table.encoding import HEADER
 from tests.table.model import Lease, Model, Terms

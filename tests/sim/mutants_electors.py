@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure import _cancellation
+from tenure.electors import cancellation as _cancellation
 from tests.sim.mutants import Mutant, replaced
 
 

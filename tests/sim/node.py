@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.limits import WAITER_UNHEARD_S
+from tenure.core.errors import CoordinationError
 from tests.lab.host import Host
 from tests.sim.cluster_time_check import Stamp
 from tests.sim.violation import Violation

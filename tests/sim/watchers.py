@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure.cluster.client import LeaseEvent, WatchGap
 from tenure.cluster.client.watch_events import read_page
-from tenure.cluster.errors import CoordinationError
+from tenure.core.errors import CoordinationError
+from tenure.core.values import LeaseEvent, WatchGap
 from tests.sim.faults import Faults
 from tests.sim.violation import Violation
 from tests.sim.worker import Worker

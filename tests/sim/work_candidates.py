@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.client import CandidateInfo
-from tenure.cluster.errors import CoordinationError, Indeterminate
+from tenure.core.candidates import CandidateInfo
+from tenure.core.errors import CoordinationError, Indeterminate
 from tenure.core.values import Outcome
-from tenure.strategies import FifoStrategy, RandomStrategy, RankedStrategy, Strategy
+from tenure.strategic.strategies import FifoStrategy, RandomStrategy, RankedStrategy, Strategy
 from tests.sim.kinds import Work
 
 if TYPE_CHECKING:

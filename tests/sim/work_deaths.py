@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.protocol.codes import Status
+from tenure.core.errors import CoordinationError
 from tests.sim.kinds import Work
 from tests.sim.violation import Violation
 from tests.sim.worker import Worker

@@ -12,17 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from tenure import (
-    ActionFailed,
-    AsyncLeaderElector,
-    AsyncLeaderGroupElector,
-    Elected,
-    ElectionOptions,
-    LeaseLost,
-    Skipped,
-    current_lease,
-)
-from tenure.cluster.errors import CoordinationError, Indeterminate
+from tenure import ActionFailed, Elected, ElectionOptions, LeaseLost, Skipped, current_lease
+from tenure.core.errors import CoordinationError, Indeterminate
+from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
 from tests.sim.kinds import Work
 from tests.sim.violation import Violation
 

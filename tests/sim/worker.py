@@ -8,14 +8,15 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.client import Coordinator, TcpConnector
 from tenure.cluster.client.acquire import CONFIRM_LEAST_S, AcquireRequest
 from tenure.cluster.client.backend import RaftBackend, raft_of
 from tenure.cluster.client.lease_requests import AbandonRequest, ReleaseRequest
-from tenure.cluster.client.request import Request
-from tenure.cluster.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.protocol.codes import Status
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Extended, NotHeld, Unknown
 from tests.lab.host import Host
 from tests.sim import work_records

@@ -7,10 +7,10 @@ import random
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.node import NodeConfig
-from tenure.cluster.platform.address import Address
 from tenure.cluster.storage import Durability
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.address import Address
 from tests.history.recorder import Recorder
 from tests.lab.host import Host
 from tests.lab.world import SimWorld

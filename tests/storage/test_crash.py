@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from tenure.cluster.errors import CoordinationError
 from tenure.cluster.storage import Durability
+from tenure.core.errors import CoordinationError
 from tests.lab.disk import Crash, SimDisk
 from tests.storage.random_history import RandomHistory
 

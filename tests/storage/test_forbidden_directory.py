@@ -15,7 +15,7 @@ CLOSED = """
 import asyncio, os, sys
 
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 from tenure.cluster.storage import open_storage
 from tests.unprivileged import CANNOT, NOBODY, become_anybody
 

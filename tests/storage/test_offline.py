@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tenure.cluster.errors import UsageError
 from tenure.cluster.storage import StorageDamaged, open_storage
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
 from tenure.cluster.storage.snapshots import slices
+from tenure.core.errors import UsageError
 from tests.lab.disk import Crash, SimDisk
 from tests.lab.stepped import SteppedEnv
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.errors import CoordinationError, UsageError
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.storage import Durability, Entry, Storage, StorageDamaged, open_storage
+from tenure.core.errors import CoordinationError, UsageError
 from tests.lab.disk import SimDisk
 from tests.lab.stepped import SteppedEnv
 

@@ -15,21 +15,24 @@ from collections.abc import Callable
 from typing import Any
 
 import tenure
-from tenure.history import History, MemorySink
+import tenure.cluster
+import tenure.electors
+import tenure.observe
+from tenure.observe.history import History, MemorySink
 
 ENDPOINTS, FORK, OPENER, STATE = os.environ.get("FORKS_ARGUMENTS", "").split() or sys.argv[1:]
 OPENERS: dict[str, Callable[[], tenure.Coordinator]] = {
     "connect": lambda: tenure.connect(ENDPOINTS),
     "join": lambda: tenure.join(ENDPOINTS, single=True, data_dir="data"),
-    "join_or_connect": lambda: tenure.join_or_connect(os.path.abspath("node.sock"), ENDPOINTS, single=True, data_dir="data"),
+    "join_or_connect": lambda: tenure.cluster.join_or_connect(os.path.abspath("node.sock"), ENDPOINTS, single=True, data_dir="data"),
 }
 OPTIONS = tenure.ElectionOptions(wait_time=0, min_lease_time=50)
 
 coordinator = OPENERS[OPENER]()
 sink = MemorySink()
 history = History(sink)
-elector = tenure.LeaderElector(coordinator, OPTIONS, history=history, listeners=[tenure.ElectionListener()])
-threads = tenure.ThreadLeaderElector(coordinator)
+elector = tenure.LeaderElector(coordinator, OPTIONS, history=history, listeners=[tenure.observe.ElectionListener()])
+threads = tenure.electors.ThreadLeaderElector(coordinator)
 strategic = tenure.StrategicLeaderElector(coordinator, tenure.ElectionOptions(wait_time=20), claim_timeout=0)
 limit = tenure.recipes.Limit(coordinator, "limit", 8)
 latch = tenure.LeaderLatch(coordinator)

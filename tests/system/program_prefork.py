@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import tenure
+import tenure.cluster
 
 TRY_EVERY_S = 0.25
 WORK_S = 0.2
@@ -44,7 +45,7 @@ def take_part(coordinator: tenure.Coordinator) -> None:
 def start() -> None:
     """In each worker, after the fork."""
     directory = os.environ["PREFORK_DIRECTORY"]
-    coordinator = tenure.join_or_connect(
+    coordinator = tenure.cluster.join_or_connect(
         f"{directory}/node.sock", os.environ["PREFORK_LISTEN"], single=True, data_dir=f"{directory}/data"
     )
     threading.Thread(target=take_part, args=(coordinator,), daemon=True).start()

@@ -9,12 +9,13 @@ import time
 import warnings
 
 import tenure
+import tenure.cluster
 
 CHILD_LIVES_S = 60
 
 
 def take_seat(socket_path: str, listen: str, data_dir: str, peers: str = "") -> tenure.Coordinator:
-    return tenure.join_or_connect(socket_path, listen, peers, single=not peers, data_dir=data_dir)
+    return tenure.cluster.join_or_connect(socket_path, listen, peers, single=not peers, data_dir=data_dir)
 
 
 def say(*words: object) -> None:

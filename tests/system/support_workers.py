@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tenure.cluster.cli.run_log import Run, judge, read_runs
+from tenure.cli.group.run_log import Run, judge, read_runs
 from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import environ
 from tests.support import eventually

@@ -21,8 +21,9 @@ import prometheus_client
 import pytest
 
 import tenure
+import tenure.observe
 from tenure.cluster import metrics
-from tenure.metrics import COUNTERS, HISTOGRAMS
+from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk
 from tests.house import ROOT, read
@@ -126,9 +127,9 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
     try:
         with MeteredGroup(tmp_path) as group, prometheus(tmp_path, [*group.metrics.values(), f"127.0.0.1:{port}"]) as server:
             eventually(lambda: server.query("tenure_raft_term"), 60.0, "it scrapes")
-            with tenure.cluster.client.connect(group.endpoints, role="admin") as coordinator:
+            with tenure.connect(group.endpoints, role="admin") as coordinator:
                 elector = tenure.LeaderElector(
-                    coordinator, tenure.ElectionOptions(lease_time=1.0), metrics=tenure.metrics.PrometheusMetrics(registry)
+                    coordinator, tenure.ElectionOptions(lease_time=1.0), metrics=tenure.observe.metrics.PrometheusMetrics(registry)
                 )
 
                 def work() -> None:
@@ -162,7 +163,7 @@ def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_
         queries = [query for query in QUERIES if "refused" not in query]
         eventually(lambda: all(map(server.query, queries)), 60.0, "data")
         eventually(lambda: not server.alerts(), 30.0, "all is well")
-        with tenure.cluster.client.connect(group.endpoints, role="admin") as operator:
+        with tenure.connect(group.endpoints, role="admin") as operator:
             operator.revoke("poll", force=True)
         eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free name")
         first, second = group.followers()

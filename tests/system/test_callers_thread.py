@@ -12,13 +12,15 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.dispatcher import Dispatcher
+import tenure.electors
+import tenure.types
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
-from tenure.cluster.client.results import ALIVE_CHECK_S
-from tenure.cluster.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.net.connection import SharedConnection
+from tenure.core.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
 from tenure.core.runtime.env import boot_clock
+from tenure.core.runtime.waiters import ALIVE_CHECK_S
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -70,7 +72,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[None]:
 def test_an_ordinary_run_needs_no_io_thread(received: list[None], coordinator: tenure.Coordinator, auto_extend: bool) -> None:
     elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=auto_extend))
     for _ in range(100):
-        assert isinstance(elector.run_if_leader("job", tenure.extend_lease, 60), tenure.Extended)
+        assert isinstance(elector.run_if_leader("job", tenure.electors.extend_lease, 60), tenure.types.Extended)
     assert 0 < len(received) < 75, "of 300 replies"
 
 
@@ -214,4 +216,4 @@ def test_an_extension_that_meets_the_close_of_its_client_has_an_outcome(
         return operation(self, now)
 
     monkeypatch.setattr(ExtendRequest, "operation", late)
-    eventually(lambda: isinstance(lease.extend(), tenure.NotHeld))
+    eventually(lambda: isinstance(lease.extend(), tenure.types.NotHeld))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.cli.run_log import Run
+from tenure.cli.group.run_log import Run
 from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports

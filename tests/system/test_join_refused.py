@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.errors
 from tenure.cluster.raft import member_changes
 from tests.support import eventually
 from tests.support_cluster import NodeProcess, free_ports
@@ -28,7 +29,7 @@ def test_different_secrets() -> None:
     a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
     raised = join_two({"listen": a, "peers": b, "secret": "one secret"}, {"listen": b, "peers": a, "secret": "another secret"})
     for error in raised:
-        assert isinstance(error, tenure.AuthenticationError), raised
+        assert isinstance(error, tenure.errors.AuthenticationError), raised
         assert "have different secrets for the role peer" in error.detail
         assert "give the same secret to both sides" in error.hint
 

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.client import Coordinator, connect
+from tenure.cluster.client.connect import connect
+from tenure.core.coordinator import Coordinator
 from tests.support import eventually
 from tests.support_cluster import READY_WITHIN_S, ROOT, NodeGroup, NodeProcess, free_ports
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+import tenure.types
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -18,7 +19,7 @@ from tests.support_cluster import NodeGroup
 @pytest.mark.shows("E1")
 def test_a_watch_misses_no_record_when_leaders_are_killed(tmp_path: Path) -> None:
     rng, stop, moved = random.Random(7), threading.Event(), threading.Event()
-    seen: dict[str, tenure.Record] = {}
+    seen: dict[str, tenure.types.Record] = {}
 
     with (
         NodeGroup(tmp_path, options=("--durability", "process")) as group,

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+import tenure.errors
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -45,7 +46,7 @@ class Counter:
                 self.answered += 1
             except tenure.Unavailable:
                 continue
-            except (tenure.Indeterminate, tenure.VersionConflictError):
+            except (tenure.Indeterminate, tenure.errors.VersionConflictError):
                 # One that was given up may have been applied, before the next read or after it.
                 self.unknown += 1
             except BaseException as error:

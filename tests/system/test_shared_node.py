@@ -19,11 +19,13 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.cluster
+import tenure.types
 from tenure.cluster import shared_node
-from tenure.cluster.client import IoThread
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.core.runtime.env import boot_clock
+from tenure.core.runtime.io_thread import IoThread
 from tests.house import ROOT
 from tests.support import eventually
 from tests.support_cluster import free_ports
@@ -121,7 +123,7 @@ def test_a_sibling_takes_over_and_what_it_holds_lives_on(site: Site) -> None:
         assert took_s < BACK_WITHIN_S
         assert site.node() == os.getpid()
         assert (kept.confidence, plain.confidence) == ("held", "held")
-        assert isinstance(kept.extend(60), tenure.Extended)
+        assert isinstance(kept.extend(60), tenure.types.Extended)
         assert plain.release()
         later = coordinator.acquire("plain", lease_time=30)
         assert later is not None
@@ -138,7 +140,7 @@ def test_a_group_of_machines_serves_on_while_one_of_them_changes_its_node(sites:
         held = coordinator.acquire("held", lease_time=60, auto_extend=True)
         assert held is not None
         begun[0][1].kill()
-        assert isinstance(held.extend(120), tenure.Extended)
+        assert isinstance(held.extend(120), tenure.types.Extended)
         eventually(lambda: sites[0].node() == os.getpid(), BACK_WITHIN_S)
         eventually(lambda: _all_connected(coordinator), BACK_WITHIN_S, "three members again")
         assert held.confidence == "held"
@@ -201,7 +203,7 @@ def test_files_that_are_swept_away_come_back(site: Site) -> None:
             assert sibling.acquire("job") is None
             first.kill()
             eventually(lambda: site.node() in (os.getpid(), newcomer.pid), BACK_WITHIN_S, "another process takes over")
-            assert isinstance(lease.extend(60), tenure.Extended)
+            assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
 def test_tasks_take_seats_too(site: Site) -> None:
@@ -238,7 +240,7 @@ def test_without_a_majority_both_the_node_and_its_sibling_say_so(site: Site) -> 
 def test_bad_places_are_refused(site: Site) -> None:
     def refused(socket_path: str, listen: str = "127.0.0.1:1") -> str:
         with pytest.raises(tenure.UsageError) as caught:
-            tenure.join_or_connect(socket_path, listen, single=True, data_dir=str(site.directory / "data"))
+            tenure.cluster.join_or_connect(socket_path, listen, single=True, data_dir=str(site.directory / "data"))
         return str(caught.value)
 
     assert "begin it with /" in refused("node.sock")
@@ -264,7 +266,7 @@ def test_bad_places_are_refused(site: Site) -> None:
 def test_what_says_nothing_is_refused(site: Site, given: dict[str, Any]) -> None:
     arguments = {"listen": site.listen, "single": "peers" not in given, **given}
     with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
-        tenure.join_or_connect(site.socket, **arguments)
+        tenure.cluster.join_or_connect(site.socket, **arguments)
     with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
         tenure.join(**arguments)
 

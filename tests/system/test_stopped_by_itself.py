@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client import connect
+import tenure.cluster
+from tenure.cluster.client.connect import connect
 from tenure.cluster.storage.meta import Meta
 from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
@@ -30,7 +31,7 @@ def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
 
 def take_a_seat(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
     data = str(directory / listen)
-    return tenure.join_or_connect(directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more)
+    return tenure.cluster.join_or_connect(directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more)
 
 
 def why_not(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:

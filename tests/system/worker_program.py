@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 
 import tenure
-from tenure.cluster.cli.child_process import end_with_parent
-from tenure.cluster.cli.run_log import RunLog
+from tenure.cli.child_process import end_with_parent
+from tenure.cli.group.run_log import RunLog
 
 
 def _arguments() -> argparse.Namespace:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.strategic
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.web.support import ADMIN, VIEWER, serving
@@ -143,7 +144,7 @@ def test_a_group_shows_each_holder_and_its_candidates(page: Callable[..., Any], 
     first, second = (admin.acquire("resize", node_id=node, max_leaders=2) for node in ("w0", "w1"))
     assert first is not None
     assert second is not None
-    admin.register_candidate("resize", tenure.CandidateInfo("w2", weight=3.0), 60.0)
+    admin.register_candidate("resize", tenure.strategic.CandidateInfo("w2", weight=3.0), 60.0)
     with first, second:
         browser = page(ADMIN)
         press(browser, "resize (slot 2 of 2)")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.election.candidates import EncodedCandidate
 from tenure.cluster.client.election.registrations import Registration, Registrations
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, VerbRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status

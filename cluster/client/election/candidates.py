@@ -6,12 +6,12 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from tenure.cluster.client import arguments
 from tenure.cluster.client.replies import Reply, number
-from tenure.cluster.errors import UsageError
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES
+from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
+from tenure.core.errors import UsageError
 
 
 class EncodedCandidate(NamedTuple):

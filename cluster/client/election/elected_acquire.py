@@ -8,23 +8,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from tenure.cluster.client import arguments, replies
+from tenure.cluster.client import replies
 from tenure.cluster.client.acquire import AcquireRequest, Phase
-from tenure.cluster.client.dispatcher import Dispatcher
 from tenure.cluster.client.election.candidates import Look, read_look
 from tenure.cluster.client.election.registrations import Registrations
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, VerbRequest
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.results import Waiter
-from tenure.cluster.client.watch import Page
 from tenure.cluster.client.watch_requests import WatchRequest, lease_events
-from tenure.cluster.errors import UsageError, closing_error
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core import arguments
 from tenure.core.backend import Grants, Steps
 from tenure.core.candidates import Candidates, Strategy
+from tenure.core.errors import UsageError, closing_error
 from tenure.core.runtime.env import Timer
+from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
+from tenure.core.watch import Page
 
 # How often a caller looks again while the name is free and others may claim it first. The raft leader answers from memory.
 LOOK_EVERY_S: Final = 0.1
@@ -228,7 +229,7 @@ class ElectedAcquire:
         place_of = getattr(result, "place_of", None)
         if not callable(place_of):
             raise UsageError(
-                f"{type(self._strategy).__name__}.elect returned {type(result).__name__}", "return a tenure.ElectionResult"
+                f"{type(self._strategy).__name__}.elect returned {type(result).__name__}", "return a tenure.strategic.ElectionResult"
             )
         place = place_of(self._node_id)
         if place is None or (type(place) is int and 0 <= place < len(view)):

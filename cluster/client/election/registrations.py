@@ -6,10 +6,10 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from tenure.cluster.client.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.election.candidates import EncodedCandidate
+from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
+from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.request import Request
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
 from tenure.core.runtime.env import Timer

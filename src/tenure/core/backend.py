@@ -13,18 +13,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from tenure.cluster.client import arguments
-from tenure.cluster.client.arguments import AcquireSpec
-from tenure.cluster.client.held_leases import HeldLeases
-from tenure.cluster.client.io_thread import IoThread
-from tenure.cluster.client.lease_state import LeaseState
-from tenure.cluster.client.results import TaskWaiter, ThreadWaiter, Waiter
-from tenure.cluster.client.shutdown import FLUSH_S, Shutdown
-from tenure.cluster.errors import LossReason, UsageError, closed_error
+from tenure.core import arguments
+from tenure.core.arguments import AcquireSpec
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.errors import LossReason, UsageError, closed_error
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call, CallLoop
+from tenure.core.runtime.io_thread import IoThread
+from tenure.core.runtime.shutdown import FLUSH_S, Shutdown
+from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 from tenure.core.values import (
     ClusterStatus,
     ExtendOutcome,

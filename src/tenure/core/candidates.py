@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from tenure.cluster.client import arguments
-from tenure.cluster.errors import UsageError
+from tenure.core import arguments
+from tenure.core.errors import UsageError
 from tenure.core.limits import TOKEN_MAX
 from tenure.core.values import WORKER_VERSION
 
@@ -106,7 +106,7 @@ def checked_strategy(strategy: object) -> None:
     """Raises UsageError if ``strategy`` cannot elect."""
     if isinstance(strategy, type) or not callable(getattr(strategy, "elect", None)):
         shown = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
-        raise UsageError(f"strategy is {shown}", "give a strategy such as tenure.FifoStrategy()")
+        raise UsageError(f"strategy is {shown}", "give a strategy such as tenure.strategic.FifoStrategy()")
 
 
 def checked(candidate: object) -> CandidateInfo:

@@ -15,6 +15,8 @@ TOKEN_MAX: Final = (1 << 53) - 1
 
 # A part of the metadata.
 WORKER_VERSION_MAX_BYTES: Final = 64
+# Lists and mappings inside each other.
+METADATA_DEPTH_MAX: Final = 32
 WAIT_MAX_S: Final = 30 * 24 * 3600
 SCHEDULE_EVERY_MIN_MS: Final = 100
 SCHEDULE_EVERY_MAX_MS: Final = 366 * 24 * 3600 * 1000

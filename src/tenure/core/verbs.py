@@ -7,11 +7,11 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from tenure.cluster.errors import UsageError, closed_error
-from tenure.cluster.platform.forks import PerProcess
 from tenure.core.backend import Backend, Page, Steps
+from tenure.core.errors import UsageError, closed_error
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.env import boot_clock, default_node_id
+from tenure.core.runtime.forks import PerProcess
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class Backends:
         if self._open_backend is None and self._each.peek() is None:
             raise UsageError(
                 f"{about}: this coordinator keeps its leases in the memory of one process, and this is a forked child",
-                "to share leases between processes, use tenure.connect or tenure.join_or_connect",
+                "to share leases between processes, use tenure.connect or tenure.cluster.join_or_connect",
             )
 
     def close(self) -> Backend | None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from tenure.cluster.cli.options import CLIENT, CONNECT, Parser, read_tls
-from tenure.cluster.client import Coordinator, connect
-from tenure.cluster.errors import UsageError
+import tenure
+from tenure.cli.options import CLIENT, CONNECT, Parser, read_tls
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import UsageError
 
 
 def connect_as_configured(settings: Mapping[str, str | None]) -> Coordinator:
@@ -25,4 +26,4 @@ def connect_as_configured(settings: Mapping[str, str | None]) -> Coordinator:
     if not variables.get(CONNECT.variable):
         raise UsageError(f"{CONNECT.variable} is not set", f"set it, or the setting of your application, to {CONNECT.metavar}: the nodes")
     options = parser.finish(parser.parse_args([]), variables)
-    return connect(options.connect, timeout=options.timeout, secret=options.secret_file, tls=read_tls(options), wait=False)
+    return tenure.connect(options.connect, timeout=options.timeout, secret=options.secret_file, tls=read_tls(options), wait=False)

@@ -9,8 +9,9 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure.cluster.client import Lease, Records
-from tenure.cluster.errors import CoordinationError
+from tenure.core.errors import CoordinationError
+from tenure.core.lease import Lease
+from tenure.core.records import Records
 
 # For one record. Meanwhile the job stores are locked.
 TIMEOUT_S: Final = 1.0

@@ -17,12 +17,14 @@ from datetime import datetime, timezone
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
-from tenure._extras import extra
-from tenure.cluster.client import Coordinator, Lease, arguments
-from tenure.cluster.errors import CoordinationError, UsageError
+from tenure.core import arguments
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.lease import Lease
+from tenure.core.runtime.extras import extra
+from tenure.electors.latch import LeaderLatch
+from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
-from tenure.latch import LeaderLatch
-from tenure.options import ElectionOptions, require_one_leader
 
 with extra("apscheduler"):
     from apscheduler import events

@@ -9,12 +9,14 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure._extras import extra
-from tenure.cluster.client import Coordinator, Lease, Records
-from tenure.cluster.errors import CoordinationError, LeaseLostError
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError, LeaseLostError
+from tenure.core.lease import Lease
+from tenure.core.records import Records
+from tenure.core.runtime.extras import extra
+from tenure.electors.latch import LeaderLatch
+from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import connect_as_configured
-from tenure.latch import LeaderLatch
-from tenure.options import ElectionOptions
 
 with extra("celery"):
     from celery import beat

@@ -11,15 +11,15 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from tenure._extras import extra
-from tenure.cluster.client import Coordinator
-from tenure.cluster.errors import CoordinationError
-from tenure.elector import LeaderElector
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.extras import extra
+from tenure.electors.blocking import LeaderElector
+from tenure.electors.options import ElectionOptions
+from tenure.electors.results import ActionFailed, LeaseLost, Skipped
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._workers import in_each_worker
-from tenure.options import ElectionOptions
-from tenure.results import ActionFailed, LeaseLost, Skipped
-from tenure.schedules import Schedule, leader_scheduled
+from tenure.jobs.schedule import Schedule, leader_scheduled
 
 with extra("django"):
     from asgiref.sync import async_to_sync, iscoroutinefunction

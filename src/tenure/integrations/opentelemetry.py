@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from tenure._extras import extra
-from tenure.listeners import ElectionEvent, ElectionListener
-from tenure.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
+from tenure.core.runtime.extras import extra
+from tenure.observe.listeners import ElectionEvent, ElectionListener
+from tenure.observe.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
 
 with extra("opentelemetry"):
     from opentelemetry import metrics, trace
@@ -27,15 +27,15 @@ class TracingListener(ElectionListener):
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("tenure", tracer_provider=provider)
-        self._open: dict[int, Span] = {}
+        self._open: dict[str, Span] = {}
 
     def on_elected(self, event: ElectionEvent) -> None:
         if event.token is not None:
             about: dict[str, str | int] = {"tenure.name": event.name, "tenure.token": event.token, "tenure.slot": event.slot or 0}
-            self._open[event.token] = self._tracer.start_span("lead", attributes=about)
+            self._open[event.run_id] = self._tracer.start_span("lead", attributes=about)
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        span = self._open.get(event.token or 0)
+        span = self._open.get(event.run_id)
         if span is not None and event.error is not None:
             span.record_exception(event.error)
             span.set_status(StatusCode.ERROR, event.reason)
@@ -44,24 +44,24 @@ class TracingListener(ElectionListener):
         self._end(event)
 
     def on_lost(self, event: ElectionEvent) -> None:
-        span = self._open.get(event.token or 0)
+        span = self._open.get(event.run_id)
         if span is not None:
             span.set_status(StatusCode.ERROR, f"the lease was lost: {event.reason}. {event.detail}")
         self._end(event)
 
     def _end(self, event: ElectionEvent) -> None:
-        span = self._open.pop(event.token or 0, None)
+        span = self._open.pop(event.run_id, None)
         if span is not None:
             span.set_attribute("tenure.ended", str(event.reason))
             span.end()
 
 
 class OpenTelemetryMetrics(Metrics):
-    """The metrics of electors (``tenure.metrics``), under names such as ``tenure.elections``.
+    """The metrics of electors (``tenure.observe.metrics``), under names such as ``tenure.elections``.
 
     Args:
         provider: None: the global meter provider.
-        names: which names the attribute ``name`` shows, as for ``tenure.metrics.PrometheusMetrics``.
+        names: which names the attribute ``name`` shows, as for ``tenure.observe.metrics.PrometheusMetrics``.
     """
 
     def __init__(self, provider: metrics.MeterProvider | None = None, *, names: Names | Collection[str] = "omit") -> None:

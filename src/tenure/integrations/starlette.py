@@ -11,12 +11,13 @@ from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from tenure import aio
-from tenure._cancellation import until_done
-from tenure._extras import extra
-from tenure.aio_latch import AsyncLeaderLatch
-from tenure.cluster.client import AsyncCoordinator, AsyncLease
-from tenure.cluster.errors import CoordinationError, UsageError
-from tenure.options import ElectionOptions
+from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.lease import AsyncLease
+from tenure.core.runtime.extras import extra
+from tenure.electors.aio_latch import AsyncLeaderLatch
+from tenure.electors.cancellation import until_done
+from tenure.electors.options import ElectionOptions
 
 with extra("starlette"):
     from starlette.exceptions import HTTPException

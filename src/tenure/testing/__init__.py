@@ -8,7 +8,7 @@
 True
 """
 
-from tenure.cluster.cli.child_process import free_ports
+from tenure.cli.child_process import free_ports
 from tenure.testing._eventually import eventually
 from tenure.testing._fake_coordinator import FakeCoordinator
 from tenure.testing._manual_clock import ManualClock

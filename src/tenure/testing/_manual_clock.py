@@ -12,11 +12,12 @@ from datetime import timedelta
 from typing import Final
 from weakref import WeakSet
 
-from tenure.cluster.client import IoThread, arguments
-from tenure.cluster.errors import UsageError
 from tenure.cluster.platform.env import RealEnv
+from tenure.core import arguments
+from tenure.core.errors import UsageError
 from tenure.core.limits import WAIT_MAX_S
 from tenure.core.runtime.env import Timer, boot_clock
+from tenure.core.runtime.io_thread import IoThread
 
 START_S: Final = 1000.0
 # A loop that takes more turns without any time passing will never rest.

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from tenure.cluster.cli.child_process import free_ports
-from tenure.cluster.errors import UsageError
+from tenure.cli.child_process import free_ports
+from tenure.core.errors import UsageError
 from tenure.testing._eventually import eventually
 from tenure.testing._node_process import NodeProcess
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import tenure
-from tenure.cluster.cli.child_process import COMMAND_LINE, ChildProcess
+from tenure.cli.child_process import COMMAND_LINE, ChildProcess
 
 _running: weakref.WeakSet[NodeProcess] = weakref.WeakSet()
 

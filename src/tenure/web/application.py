@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias
 
-from tenure._extras import extra
-from tenure.cluster.cli.output import plain
-from tenure.cluster.client import AsyncCoordinator, Coordinator
-from tenure.cluster.client.arguments import flag
-from tenure.cluster.errors import CoordinationError, Indeterminate, Unavailable, UsageError
-from tenure.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
+from tenure.cli.output import plain
+from tenure.core.arguments import flag
+from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.core.runtime.extras import extra
+from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.snapshots import Snapshots
 
 with extra("web"):

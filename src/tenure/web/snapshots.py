@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from tenure.cluster.client import AsyncCoordinator, ClusterStatus, LeaseInfo
+from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.values import ClusterStatus, LeaseInfo
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
-from tenure.cluster.client.results import Waiter
-from tenure.cluster.platform.forks import this_process
 from tenure.core.runtime.env import Timers, is_closed_loop
+from tenure.core.runtime.forks import this_process
+from tenure.core.runtime.waiters import Waiter
 
 logger = logging.getLogger(__name__)
 

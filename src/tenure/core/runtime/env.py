@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from types import BuiltinFunctionType
 from typing import Any, Protocol
 
-from tenure.cluster.errors import UsageError
+from tenure.core.errors import UsageError
 
 # A timer may be this late after the machine was suspended.
 TIMER_TRUSTED_S = 60.0

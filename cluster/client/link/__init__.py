@@ -1,0 +1,1 @@
+"""The way to the raft leader: connections, retries and timeouts."""

@@ -1,0 +1,130 @@
+"""Reads states, listings and the status out of replies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from typing import Any, NamedTuple
+
+from tenure.cluster.protocol.codes import RowFlag
+from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL
+from tenure.core.arguments import read_metadata
+from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderInfo, LeaseInfo, MemberInfo
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One occupant of a name: see ``row`` in docs/protocol.md."""
+
+    name: str
+    slot: int
+    token: int
+    node_id: str
+    remaining_ms: int
+    age_ms: int
+    lease_ms: int
+    max_leaders: int
+    session: int
+    flags: int
+    metadata: bytes
+
+    @classmethod
+    def read(cls, fields: Sequence[Any]) -> Row:
+        """Raises ValueError if the fields are malformed."""
+        if len(fields) < 11 or type(fields[0]) is not bytes or type(fields[3]) is not bytes or type(fields[10]) is not bytes:
+            raise ValueError("not a row")
+        numbers = (*fields[1:3], *fields[4:10])
+        if not all(type(number) is int for number in numbers):
+            raise ValueError("not a row")
+        name, slot, token, node_id, remaining_ms, age_ms, lease_ms, max_leaders, session, flags, metadata = fields[:11]
+        shown = node_id.decode("utf-8", "replace")
+        return cls(
+            name.decode("ascii"), slot, token, shown, remaining_ms, age_ms, lease_ms, max_leaders, session, flags, metadata
+        )
+
+    @property
+    def live(self) -> bool:
+        return not self.flags & RowFlag.DEAD
+
+    def leader(self, wall_s: float) -> LeaderInfo:
+        acquired = datetime.fromtimestamp(wall_s, timezone.utc) - timedelta(milliseconds=self.age_ms)
+        return LeaderInfo(self.node_id, self.token, self.slot, acquired, self.remaining_ms / 1000)
+
+    def info(self, waiters: int = 0, waiting: tuple[str, ...] = ()) -> LeaseInfo:
+        return LeaseInfo(
+            self.name, self.slot, self.token, self.node_id, self.remaining_ms / 1000, self.age_ms / 1000, self.lease_ms / 1000,
+            self.max_leaders, self.session, bool(self.flags & RowFlag.REVOKED), read_metadata(self.metadata),
+            waiters, waiting,
+        )  # fmt: skip
+
+
+def lease_rows(found: Any) -> list[Row]:
+    """Raises ValueError for anything else."""
+    if type(found) is not list:
+        raise ValueError("not rows")
+    return [Row.read(fields) for fields in found]
+
+
+def _waiting(reply: list[Any]) -> tuple[str, ...]:
+    return _shown(reply[4] if len(reply) > 4 else ())
+
+
+def _shown(node_ids: Sequence[bytes]) -> tuple[str, ...]:
+    return tuple(node_id.decode("utf-8", "replace") for node_id in node_ids)
+
+
+def group_state(name: str, reply: list[Any], wall_s: float) -> LeaderGroupState:
+    rows = sorted(lease_rows(reply[2]), key=lambda row: row.slot)
+    limit = min((row.max_leaders for row in rows), default=None)
+    leaders = tuple(row.leader(wall_s) for row in rows if row.live)
+    free = None if limit is None else max(0, limit - len(rows))
+    return LeaderGroupState(name, name, limit, len(leaders), free, leaders, int(reply[3]), _waiting(reply))
+
+
+class LeasePage(NamedTuple):
+    """``more``: there are other leases after the last row. ``waiting``: by name, how many wait, and who comes first."""
+
+    rows: list[Row]
+    more: bool
+    waiting: Mapping[str, tuple[int, tuple[str, ...]]]
+
+
+def lease_page(reply: list[Any]) -> LeasePage:
+    waiting = {name.decode("ascii"): (count, _shown(node_ids)) for name, count, node_ids in reply[4]}
+    return LeasePage(lease_rows(reply[2]), bool(reply[3]), waiting)
+
+
+def cluster_status(reply: list[Any]) -> ClusterStatus:
+    fields = reply[1]
+    if type(fields) is not dict:
+        raise ValueError("not a status")
+    cluster_id = fields.get("cluster_id", "")
+    return ClusterStatus(
+        cluster_id=cluster_id.hex() if isinstance(cluster_id, bytes) else str(cluster_id),
+        node_id=str(fields.get("node_id", "")),
+        role=str(fields.get("role", "")),
+        term=int(fields.get("term", 0)),
+        leader=str(fields["leader"]) if fields.get("leader") else None,
+        has_quorum=bool(fields.get("has_quorum", False)),
+        members=tuple(member for member in fields.get("members", ()) if isinstance(member, dict)),
+        commit_index=int(fields.get("commit_index", 0)),
+        applied_index=int(fields.get("applied_index", 0)),
+        cluster_time=int(fields.get("cluster_time_ms", 0)) / 1000,
+        grants_in=int(fields.get("grants_in_ms", 0)) / 1000,
+        ephemeral=bool(fields.get("ephemeral", False)),
+        format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
+    )
+
+
+def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:
+    fields = reply[1]
+    if type(fields) is not dict or type(fields.get("members")) is not list:
+        raise ValueError("not a status")
+    return tuple(
+        MemberInfo(
+            str(member["node_id"]), str(member["role"]), bool(member["voter"]), bool(member["connected"]),
+            int(member["match_index"] or 0), int(member["lag"] or 0),
+        )
+        for member in fields["members"]
+    )  # fmt: skip

@@ -1,0 +1,159 @@
+"""``bench``: what this raft group does, measured from here."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import time
+from bisect import bisect_left
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from tenure.cli.options import CLIENT, JSON, Option, Parser, open_coordinator_async
+from tenure.cli.output import background_stderr, emit, emit_json, table
+
+if TYPE_CHECKING:
+    from tenure.core.coordinator import AsyncCoordinator
+
+DESCRIPTION = """
+Measure how fast this raft group grants and frees names for one client process, in about 15 seconds.
+
+It takes names that begin with 'tenure-bench/', and gives all of them back, also when you interrupt it. It begins with 50 names a second. If
+others use the group, it stops there, unless you say --in-use: the full load makes them wait.
+"""
+EXAMPLE = """
+examples:
+  {prog} bench --connect 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  {prog} bench --connect 127.0.0.1:7101 --json
+"""
+
+LOOK_S: Final = 1.0
+STAGE_S: Final = 4.0
+GENTLE_PER_S: Final = 50
+CALLERS: Final = (1, 16, 256)
+# The log of a group that nobody uses hardly grows.
+IDLE_ENTRIES_PER_S: Final = 2.0
+# Of a killed process, leases end after this long at the latest.
+LEASE_S: Final = 5.0
+BOUNDS_MS: Final = (0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
+
+
+@dataclass(slots=True)
+class Stage:
+    """What some callers measured, each with a name of its own. ``rate``: names a second at most; 0: no limit."""
+
+    callers: int
+    rate: int = 0
+    took_s: float = 0.0
+    acquire_s: list[float] = field(default_factory=list)
+    release_s: list[float] = field(default_factory=list)
+
+    @property
+    def title(self) -> str:
+        callers = f"{self.callers} caller{'' if self.callers == 1 else 's'}"
+        return f"{callers}, {self.rate} a second" if self.rate else callers
+
+    def counts(self) -> list[int]:
+        """How many acquisitions took up to each of ``BOUNDS_MS``, and how many took longer."""
+        found = [0] * (len(BOUNDS_MS) + 1)
+        for took in self.acquire_s:
+            found[bisect_left(BOUNDS_MS, took * 1000)] += 1
+        return found
+
+    def result(self) -> dict[str, Any]:
+        return {
+            "callers": self.callers,
+            "limit_per_s": self.rate or None,
+            "names_per_s": round(len(self.release_s) / self.took_s, 1),
+            "acquire_ms": _summary(self.acquire_s),
+            "release_ms": _summary(self.release_s),
+            "acquire_histogram": [[bound, count] for bound, count in zip((*BOUNDS_MS, None), self.counts(), strict=True)],
+        }
+
+
+def _summary(seconds: list[float]) -> dict[str, float]:
+    ordered = sorted(seconds)
+    places = {"p50": len(ordered) // 2, "p99": len(ordered) * 99 // 100, "max": -1}
+    return {name: round(ordered[place] * 1000, 3) for name, place in places.items()}
+
+
+def declare(parser: Parser) -> None:
+    parser.add_options(
+        (*CLIENT, Option("--in-use", "measure the full load although others use the raft group", named="TENURE_BENCH_IN_USE"), JSON)
+    )
+
+
+def execute(args: argparse.Namespace) -> int:
+    others, stages = asyncio.run(_measure(args))
+    results = [stage.result() for stage in stages]
+    if args.json:
+        emit_json({"others_entries_per_s": others, "stages": results})
+        return 0
+    rows = [
+        (stage.title, found["names_per_s"], *(found[verb][key] for verb in ("acquire_ms", "release_ms") for key in ("p50", "p99", "max")))
+        for stage, found in zip(stages, results, strict=True)
+    ]
+    emit(table(("", "names/s", "acquire p50", "p99", "max", "release p50", "p99", "max, ms"), rows) + "\n")
+    emit(table(("acquire took", *(stage.title for stage in stages)), _histogram(stages)))
+    return 0
+
+
+def _histogram(stages: list[Stage]) -> list[tuple[str, ...]]:
+    """A row for each bound that was reached, with the share of each stage."""
+    columns = [stage.counts() for stage in stages]
+    titles = [*(f"up to {bound:g} ms" for bound in BOUNDS_MS), "longer"]
+    rows = []
+    for title, counts in zip(titles, zip(*columns, strict=True), strict=True):
+        if any(counts):
+            shares = [count / sum(column) for count, column in zip(counts, columns, strict=True)]
+            rows.append((title, *(f"{share:6.1%} {'#' * round(share * 20)}" for share in shares)))
+    return rows
+
+
+async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
+    """Returns how many log entries a second others made, and the stages."""
+    async with await open_coordinator_async(args) as coordinator:
+        background_stderr.write("tenure: looking whether others use this raft group\n")
+        before = (await coordinator.status()).commit_index
+        await asyncio.sleep(LOOK_S)
+        others = ((await coordinator.status()).commit_index - before) / LOOK_S
+        stages = [Stage(1, GENTLE_PER_S)]
+        if others <= IDLE_ENTRIES_PER_S or args.in_use:
+            stages += map(Stage, CALLERS)
+        for number, stage in enumerate(stages, 1):
+            background_stderr.write(f"tenure: {number} of {len(stages)}: {stage.title}, for {STAGE_S:g} s\n")
+            await _run(coordinator, stage)
+        if len(stages) == 1:
+            background_stderr.write(
+                f"tenure: others use this raft group ({others:.0f} log entries a second), so this was all. Give --in-use to load it fully\n"
+            )
+        return others, stages
+
+
+async def _run(coordinator: AsyncCoordinator, stage: Stage) -> None:
+    began = time.perf_counter()
+    prefix = f"tenure-bench/{os.urandom(4).hex()}/"
+    callers = [asyncio.ensure_future(_call(coordinator, stage, f"{prefix}{number}", began + STAGE_S)) for number in range(stage.callers)]
+    try:
+        await asyncio.gather(*callers)
+    finally:
+        # After an error or an interruption, the others give back what they hold before the connection closes.
+        for caller in callers:
+            caller.cancel()
+        await asyncio.gather(*callers, return_exceptions=True)
+    stage.took_s = time.perf_counter() - began
+
+
+async def _call(coordinator: AsyncCoordinator, stage: Stage, name: str, until: float) -> None:
+    clock = time.perf_counter
+    while (began := clock()) < until:
+        lease = await coordinator.acquire(name, lease_time=LEASE_S)
+        granted = clock()
+        assert lease is not None, "nobody else knows this name"
+        async with lease:
+            freeing = clock()
+        stage.acquire_s.append(granted - began)
+        stage.release_s.append(clock() - freeing)
+        if stage.rate:
+            await asyncio.sleep(max(0.0, began + 1 / stage.rate - clock()))

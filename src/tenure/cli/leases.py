@@ -1,0 +1,126 @@
+"""``leases``: show who holds what, and with ``--watch`` what happens to it."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from tenure.cli.options import CLIENT, JSON, Option, Parser, count, open_coordinator
+from tenure.cli.output import duration, emit, emit_json, moment, plain, printable, table
+from tenure.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from tenure.core.coordinator import Coordinator
+    from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
+
+DESCRIPTION = """
+List the live leases: name, slot, holder, token, the time until each expires without a renewal, the holder's version if it gave one, and who
+waits in line.
+With --history: who held one name, the newest first, from when to when, and why it changed. With --watch: what happens from now on.
+The list is for people. Never decide by it whether to run.
+"""
+EXAMPLE = """
+examples:
+  {prog} leases --connect 127.0.0.1:7101 --watch
+  {prog} leases --connect 127.0.0.1:7101 --prefix nightly/ --json
+  {prog} leases --connect 127.0.0.1:7101 --history nightly-report
+"""
+
+
+def declare(parser: Parser) -> None:
+    parser.add_options(
+        (
+            *CLIENT,
+            Option("--prefix", "list only names that begin with this", str, "", metavar="TEXT"),
+            Option("--history", "list who held this name", str, metavar="NAME"),
+            Option("--watch", "then print a line for each event, until you interrupt it"),
+            Option("--after", "with --watch: no list, but the events after this number", count(0, (1 << 63) - 1), metavar="N"),
+            JSON,
+        )
+    )
+
+
+def execute(args: argparse.Namespace) -> int:
+    from tenure.core import arguments
+
+    arguments.prefix(args.prefix)
+    if args.history is not None and (args.watch or args.prefix):
+        raise UsageError("--history is about one name", "leave out --watch and --prefix")
+    if args.after is not None and not args.watch:
+        raise UsageError("--after is about --watch", "give both")
+    with open_coordinator(args) as coordinator:
+        if args.history is not None:
+            _show_history(coordinator.lease_history(args.history), args)
+            return 0
+        if not args.watch:
+            _list(coordinator, args)
+            return 0
+        # The watch begins before the list is made, so that nothing between them is missed.
+        with coordinator.watch(args.prefix, after=args.after) as watch:
+            if args.after is None:
+                _list(coordinator, args)
+            for event in watch:
+                _print(event, args)
+                if event.kind == "gap":
+                    _list(coordinator, args)
+    return 0
+
+
+def _list(coordinator: Coordinator, args: argparse.Namespace) -> None:
+    found = list(coordinator.leases(args.prefix))
+    if args.json:
+        emit_json({"leases": plain(found)})
+        return
+    rows: list[tuple[Any, ...]] = [
+        (
+            lease.name,
+            lease.slot,
+            lease.node_id,
+            lease.token,
+            duration(lease.expires_in) + (" (revoked)" if lease.revoked else ""),
+            duration(lease.age),
+            lease.worker_version or "-",
+            ", ".join(lease.waiting) + (f" and {more} more" if (more := lease.waiters - len(lease.waiting)) else ""),
+        )
+        for lease in found
+    ]
+    text = table(("name", "slot", "holder", "token", "expires in", "held for", "version", "waiting"), rows)
+    emit(text + f"{len(rows)} lease{'' if len(rows) == 1 else 's'}\n")
+
+
+def _show_history(periods: Sequence[LeasePeriod], args: argparse.Namespace) -> None:
+    if args.json:
+        emit_json({"history": plain(periods)})
+        return
+    rows = [
+        (
+            period.node_id,
+            moment(period.since),
+            moment(period.until) if period.over else "now",
+            duration(period.held_for),
+            _why(period),
+            period.worker_version,
+            period.slot,
+            period.token,
+        )
+        for period in periods
+    ]
+    emit(table(("holder", "from", "until", "held for", "why it ended", "version", "slot", "token"), rows))
+
+
+def _why(period: LeasePeriod) -> str:
+    if period.end == "revoked" and not period.over:
+        return f"revoked: free when its holder confirms, at the latest at {moment(period.until)}"
+    return f"{period.end}: {period.reason}" if period.reason else period.end
+
+
+def _print(event: LeaseEvent | WatchGap, args: argparse.Namespace) -> None:
+    if args.json:
+        emit_json(plain(event))
+    elif event.kind == "gap":
+        emit(f"{event.sequence} gap: events after {event.after} are not known any more\n")
+    else:
+        why = f" ({event.reason})" if event.reason else ""
+        lease = f"{event.name} slot={event.slot} token={event.token} holder={printable(event.node_id)}"
+        emit(f"{event.sequence} {moment(event.at)} {event.kind}{why} {lease}\n")

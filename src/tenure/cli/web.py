@@ -1,0 +1,43 @@
+"""``tenure web``: serve the web application for a raft group that runs elsewhere."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Final
+
+from tenure.cli.options import CLIENT, Option, Parser, open_coordinator
+from tenure.cli.output import BackgroundWriter
+from tenure.core.runtime.address import Address
+from tenure.web.application import app
+from tenure.web.server import serve
+
+DESCRIPTION = """
+Serve a page that shows the members of the raft group, who holds what, and the history of each name. With an admin password the page can
+also revoke leases and move the raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
+"""
+EXAMPLE = """
+examples:
+  TENURE_ADMIN_PASSWORD=… {prog} web --connect 127.0.0.1:7101,127.0.0.1:7102
+  {prog} web --connect 127.0.0.1:7101 --insecure  # everybody who reaches the page may look
+"""
+HERE: Final = Address("127.0.0.1", 8101)
+
+
+def declare(parser: Parser) -> None:
+    parser.add_options(
+        (
+            *CLIENT,
+            Option("--listen", "address of the page", Address.parse, HERE, metavar="HOST:PORT", named="TENURE_WEB_LISTEN"),
+            Option("--viewer-password", "password of the user viewer, who may look; better set the variable", str, metavar="TEXT"),
+            Option("--admin-password", "password of the user admin, who may also act; better set the variable", str, metavar="TEXT"),
+            Option("--insecure", "let everybody look without a password", named="TENURE_WEB_INSECURE"),
+        )
+    )
+
+
+def execute(args: argparse.Namespace) -> int:
+    with open_coordinator(args, admin=bool(args.admin_password)) as coordinator:
+        page = app(coordinator, viewer_password=args.viewer_password, admin_password=args.admin_password, insecure=args.insecure)
+        BackgroundWriter("stdout").write(f"tenure: the page is http://{args.listen}\n")
+        serve(page, args.listen, args.log_level)
+    return 0

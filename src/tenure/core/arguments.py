@@ -1,0 +1,282 @@
+"""Checks all arguments before anything is sent. Every ``UsageError`` names the field, the value and the unit."""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+import re
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+from tenure.core.errors import UsageError
+from tenure.core.limits import (
+    ACQUIRE_ALL_MAX_NAMES,
+    LEASE_MAX_MS,
+    LEASE_MIN_MS,
+    MAX_LEADERS_MAX,
+    METADATA_DEPTH_MAX,
+    METADATA_MAX_BYTES,
+    NAME_MAX_BYTES,
+    NODE_ID_MAX_BYTES,
+    RECORD_VALUE_MAX_BYTES,
+    TOKEN_MAX,
+    WAIT_MAX_S,
+    WORKER_VERSION_MAX_BYTES,
+)
+
+Seconds = float | timedelta
+
+is_valid_name: Final = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,%d}" % (NAME_MAX_BYTES - 1)).fullmatch
+_NAME_RULE: Final = "use 1 to 255 characters of A-Z a-z 0-9 _ - : . / and begin with a letter or digit"
+
+WAIT_MAX_MS: Final = WAIT_MAX_S * 1000
+TIMEOUT_MIN_S: Final = 0.001
+TIMEOUT_MAX_S: Final = 24 * 3600.0
+
+_METADATA_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+
+
+class AcquireSpec(NamedTuple):
+    """The checked arguments of an acquisition. Times are in milliseconds. ``acquire`` has one name."""
+
+    names: tuple[bytes, ...]
+    lease_ms: int
+    wait_ms: int
+    max_leaders: int
+    min_ms: int
+    auto_extend: bool
+    metadata: bytes
+    node_id: bytes
+    free_early: bool
+
+
+def name(value: object, field: str = "name") -> bytes:
+    if not isinstance(value, str):
+        raise UsageError(f"{field} must be a str, not {type(value).__name__}", _NAME_RULE)
+    encoded = value.encode("utf-8", "replace")
+    if not is_valid_name(encoded):
+        raise UsageError(f"{field} {_short(value)} is not a valid name", _NAME_RULE)
+    return encoded
+
+
+def names(values: Iterable[str]) -> tuple[bytes, ...]:
+    if isinstance(values, (str, bytes)) or not isinstance(values, Iterable):
+        raise UsageError(f"names must be a sequence of names, not {type(values).__name__}", "write acquire_all([name, …])")
+    checked = tuple(name(value, "name") for value in values)
+    if not 1 <= len(checked) <= ACQUIRE_ALL_MAX_NAMES:
+        raise UsageError(f"names has {len(checked)} entries", f"give 1 to {ACQUIRE_ALL_MAX_NAMES} names")
+    if len(set(checked)) != len(checked):
+        raise UsageError("names has the same name twice", "give each name once")
+    return checked
+
+
+def prefix(value: object) -> bytes:
+    if not isinstance(value, str):
+        raise UsageError(f"prefix must be a str, not {type(value).__name__}", "an empty prefix means every name")
+    encoded = value.encode("utf-8", "replace")
+    if encoded and not is_valid_name(encoded):
+        raise UsageError(f"prefix {_short(value)} is the beginning of no name", _NAME_RULE)
+    return encoded
+
+
+def _number(value: object, field: str) -> float:
+    """Seconds, from a number or a timedelta. A bool is refused, because True would silently mean one second."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise UsageError(f"{field} must be seconds (a float or a timedelta), not {type(value).__name__}", "for example 2.5")
+    try:
+        seconds = float(value)
+    except OverflowError:
+        raise UsageError(f"{field} is too large to be seconds", "give a number of seconds") from None
+    if not math.isfinite(seconds):
+        raise UsageError(f"{field}={seconds} s is not a finite number of seconds", "give a number of seconds")
+    return seconds
+
+
+def duration_ms(value: object, field: str, low_ms: int, high_ms: int) -> int:
+    """A duration in milliseconds. Anything above zero is at least one millisecond."""
+    # The usual case is quick. Everything else, NaN included, is checked below.
+    if (type(value) is float or type(value) is int) and low_ms <= value * 1000 <= high_ms:
+        return (round(value * 1000) or 1) if value else 0
+    seconds = _number(value, field)
+    # Compared in seconds, so that rounding moves no value into the range.
+    if not low_ms / 1000 <= seconds <= high_ms / 1000:
+        raise UsageError(f"{field}={seconds:.10g} s is out of range", f"give {low_ms / 1000:g} to {high_ms / 1000:.10g} seconds")
+    milliseconds = round(seconds * 1000)
+    return milliseconds if milliseconds or not seconds else 1
+
+
+def lease_ms(value: object, field: str = "lease_time") -> int:
+    return duration_ms(value, field, LEASE_MIN_MS, LEASE_MAX_MS)
+
+
+def timeout_s(value: object, field: str = "timeout", *, least: float = TIMEOUT_MIN_S) -> float:
+    seconds = _number(value, field)
+    if not least <= seconds <= TIMEOUT_MAX_S:
+        raise UsageError(f"{field}={seconds:g} s is out of range", f"give {least:g} to {TIMEOUT_MAX_S:g} seconds")
+    return seconds
+
+
+def limit_s(value: object, field: str) -> float:
+    """How long to wait: zero or more seconds."""
+    return timeout_s(value, field, least=0.0)
+
+
+def max_leaders(value: object) -> int:
+    hint = f"give 1 to {MAX_LEADERS_MAX} leaders"
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise UsageError(f"max_leaders must be an int, not {type(value).__name__}", hint)
+    if not 1 <= value <= MAX_LEADERS_MAX:
+        raise UsageError(f"max_leaders={value} leaders is out of range", hint)
+    return value
+
+
+def _optional_int(value: object, below: int, field: str, meaning: str, hint: str) -> int | None:
+    """A whole number from 0 up to ``below``, or None."""
+    if value is None or (type(value) is int and 0 <= value < below):
+        return value
+    raise UsageError(f"{field}={shown(value)} is no {meaning}", hint)
+
+
+def slot(value: object) -> int | None:
+    return _optional_int(value, MAX_LEADERS_MAX, "slot", "slot", f"give 0 to {MAX_LEADERS_MAX - 1}, or None for every slot")
+
+
+def sequence(value: object) -> int | None:
+    return _optional_int(value, 1 << 63, "after", "event's number", "give the sequence of the last event that you saw, or None for now")
+
+
+def expected_version(value: object) -> int | None:
+    hint = "give record.version, or 0 for a record that must not exist"
+    return _optional_int(value, TOKEN_MAX + 1, "expected_version", "version", hint)
+
+
+def flag(value: object, field: str) -> bool:
+    if not isinstance(value, bool):
+        raise UsageError(f"{field} must be True or False, not {type(value).__name__}", f"write {field}=True")
+    return value
+
+
+def node_id(value: object) -> bytes:
+    return _text(value, "node_id", NODE_ID_MAX_BYTES, "leave it out for hostname:pid")
+
+
+def worker_version(value: object) -> str:
+    """The release of the caller's program, for people."""
+    return _text(value, "worker_version", WORKER_VERSION_MAX_BYTES, 'for example "1.4.2"').decode("utf-8")
+
+
+def _text(value: object, field: str, max_bytes: int, hint: str) -> bytes:
+    if not isinstance(value, str):
+        raise UsageError(f"{field} must be a str, not {type(value).__name__}", hint)
+    data = value.encode("utf-8", "replace")
+    if not 1 <= len(data) <= max_bytes or not value.isprintable():
+        raise UsageError(f"{field} {_short(value)} is not valid", f"use 1 to {max_bytes} bytes of printable text")
+    return data
+
+
+def record_value(value: object) -> bytes:
+    if not isinstance(value, bytes):
+        raise UsageError(f"value must be bytes, not {type(value).__name__}", "encode it, for example as JSON")
+    if len(value) > RECORD_VALUE_MAX_BYTES:
+        raise UsageError(f"value has {len(value)} bytes", f"give at most {RECORD_VALUE_MAX_BYTES} bytes, and keep what is larger elsewhere")
+    return value
+
+
+def metadata(value: object) -> bytes:
+    """Compact JSON of a mapping. Empty for None."""
+    if value is None:
+        return b""
+    if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
+        raise UsageError("metadata must be a mapping with str keys", "values may be anything that JSON can say")
+    try:
+        data = _metadata_json(dict(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        if type(error).__module__ != "builtins":
+            raise  # Not from ``json``: a signal handler may have raised it.
+        raise UsageError(f"metadata cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings") from None
+    if len(data) > METADATA_MAX_BYTES:
+        raise UsageError(f"metadata has {len(data)} bytes as JSON", f"keep it within {METADATA_MAX_BYTES} bytes")
+    return data
+
+
+def read_metadata(data: bytes) -> dict[str, Any]:
+    """Read what ``metadata`` wrote. Anything that it would refuse reads as empty: any client can store any bytes."""
+    if not data:
+        return {}
+    try:
+        value = json.loads(data)
+        _metadata_json(value)
+    except (ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
+def _metadata_json(value: object) -> bytes:
+    """Raises TypeError, ValueError or RecursionError for a value that not every reader of JSON can take."""
+    data = _METADATA_ENCODER.encode(value).encode("utf-8")
+    if data.count(b"[") + data.count(b"{") > METADATA_DEPTH_MAX and _depth(value) > METADATA_DEPTH_MAX:
+        raise ValueError(f"it is nested deeper than {METADATA_DEPTH_MAX}")
+    return data
+
+
+def _depth(value: object) -> int:
+    if not isinstance(value, (dict, list, tuple)):
+        return 0
+    return 1 + max(map(_depth, value.values() if isinstance(value, dict) else value), default=0)
+
+
+def acquire_spec(
+    names: tuple[bytes, ...],
+    lease_time: object,
+    wait_time: object,
+    leaders: object,
+    min_lease_time: object,
+    auto_extend: object,
+    meta: object,
+    node: object,
+    default_node: bytes,
+    free_early: object = True,
+) -> AcquireSpec:
+    """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
+    given = (lease_time, wait_time, leaders, min_lease_time, auto_extend)
+    numbers = (_checked_numbers if _HASHABLE.issuperset(map(type, given)) else grant_numbers)(*given)
+    return AcquireSpec(names, *numbers, metadata(meta), default_node if node is None else node_id(node), flag(free_early, "free_early"))
+
+
+def grant_numbers(
+    lease_time: object, wait_time: object, leaders: object, min_lease_time: object, auto_extend: object
+) -> tuple[int, int, int, int, bool]:
+    lease = lease_ms(lease_time)
+    minimum = duration_ms(min_lease_time, "min_lease_time", 0, LEASE_MAX_MS)
+    if minimum > lease:
+        raise UsageError(
+            f"min_lease_time={minimum / 1000:g} s is longer than lease_time={lease / 1000:g} s",
+            "give at most the lease_time, in seconds",
+        )
+    return lease, duration_ms(wait_time, "wait_time", 0, WAIT_MAX_MS), max_leaders(leaders), minimum, flag(auto_extend, "auto_extend")
+
+
+_HASHABLE: Final = frozenset((int, float, bool, timedelta))
+# A program acquires with few different numbers, again and again. ``typed``: True is not 1.
+_checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
+
+
+def watch_spec(prefixed: object, after: object, extended: object) -> tuple[bytes, int | None, bool]:
+    return prefix(prefixed), sequence(after), flag(extended, "extended")
+
+
+def shown(value: object) -> str:
+    """A bad value, short enough for a message, whatever its type and length."""
+    try:
+        return _short(value) if isinstance(value, str) else repr(value)[:60]
+    except ValueError:
+        # Python does not write integers of thousands of digits.
+        return f"an {type(value).__name__} of thousands of digits"
+
+
+def _short(value: str) -> str:
+    return repr(value) if len(value) <= 60 else f"{value[:60]!r}… ({len(value)} characters)"

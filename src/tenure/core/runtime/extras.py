@@ -1,0 +1,22 @@
+"""Imports of optional packages: an error names the extra to install."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tenure.core.errors import UsageError
+
+
+class MissingExtra(UsageError, ModuleNotFoundError):
+    """An optional package is not installed. You can catch this like any other failed import."""
+
+
+@contextmanager
+def extra(name: str) -> Iterator[None]:
+    """Wrap the imports that need the extra ``name`` of ``pyproject.toml``."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        package = str(error.name).partition(".")[0]
+        raise MissingExtra(f"the package {package} is not installed", f"install it with: pip install 'tenure[{name}]'") from None

@@ -1,0 +1,41 @@
+"""Run a function only where its name is granted: electors in every form, latches and the decorator."""
+
+from tenure.electors import identity
+from tenure.electors.aio_latch import AsyncLeaderLatch
+from tenure.electors.blocking import LeaderElector, LeaderGroupElector
+from tenure.electors.context import assert_leader, current_lease, extend_lease, runs_unled
+from tenure.electors.decorators.decorators import leader_only
+from tenure.electors.futures import FutureLeaderElector, FutureLeaderGroupElector
+from tenure.electors.latch import LeaderLatch
+from tenure.electors.options import ElectionOptions
+from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped, Unled
+from tenure.electors.tasks import AsyncLeaderElector, AsyncLeaderGroupElector
+from tenure.electors.thread_future import ThreadFuture
+from tenure.electors.threads import ThreadLeaderElector, ThreadLeaderGroupElector
+
+__all__ = [
+    "ActionFailed",
+    "AsyncLeaderElector",
+    "AsyncLeaderGroupElector",
+    "AsyncLeaderLatch",
+    "Elected",
+    "ElectionOptions",
+    "FutureLeaderElector",
+    "FutureLeaderGroupElector",
+    "LeaderElector",
+    "LeaderGroupElector",
+    "LeaderLatch",
+    "LeaseLost",
+    "RunResult",
+    "Skipped",
+    "ThreadFuture",
+    "ThreadLeaderElector",
+    "ThreadLeaderGroupElector",
+    "Unled",
+    "assert_leader",
+    "current_lease",
+    "extend_lease",
+    "identity",
+    "leader_only",
+    "runs_unled",
+]

@@ -1,0 +1,1 @@
+"""The decorator ``leader_only``."""

@@ -1,0 +1,201 @@
+"""The wrappers around decorated functions, one for each kind of function."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any, Literal, get_args
+
+from tenure.core import arguments
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.electors import context
+from tenure.electors.callables import check_async, check_returned, check_sync, not_awaitable
+from tenure.electors.context import NoLease
+from tenure.electors.decorators.call_names import CallName, NameSource
+from tenure.electors.observers import RunReport
+from tenure.electors.results import Skipped, Unled
+from tenure.electors.run import OUTAGE
+from tenure.electors.tasks import AsyncLeaderElector
+
+log = logging.getLogger(__name__)
+
+Function = Callable[..., Any]
+FailureMode = Literal["raise", "skip", "run_anyway"]
+
+
+class _DecoratedFunction:
+    """The elector of one decorated function, the name of each call, and what an outage means."""
+
+    def __init__(self, elector: Any, name: NameSource, mode: FailureMode, result: bool, function: Function) -> None:
+        self._elector = elector
+        self.result = result
+        # The elector checks each name before it asks anyone, so a bad name is never taken for an outage.
+        self.name = CallName(name, function, arguments.name if callable(elector) else elector._full_name)
+        self._mode = mode
+
+    @property
+    def elector(self) -> Any:
+        return self._elector() if callable(self._elector) else self._elector
+
+    def raises(self, outage: CoordinationError) -> bool:
+        """Return whether the call ends in this error.
+
+        It is no outage if the raft group refuses for now, or if this process has closed its coordinator: others may hold the name.
+        """
+        return self._mode == "raise" or (self._mode == "run_anyway" and (outage.answered or not outage.retryable))
+
+    def run(self) -> Function:
+        run: Function = self.elector.run_if_leader_result if self.result else self.elector.run_if_leader
+        return run
+
+    def without(self, name: str, outage: CoordinationError) -> NoLease | None:
+        """Handle an outage. Returns what takes the place of the lease, or None to skip the run."""
+        stored = self.elector._full_name(name)
+        if self._mode == "skip":
+            RunReport(self.elector._listeners, stored).settled("on_skipped", reason="unavailable", error=outage)
+            log.warning("run.skipped name=%s: the cluster is unavailable, and failure_mode is skip: %s", stored, outage)
+            return None
+        log.warning(
+            "run.unled name=%s: the cluster is unavailable, and failure_mode lets it run without a lease: %s",
+            stored,
+            outage,
+        )
+        return NoLease(stored)
+
+    @contextlib.contextmanager
+    def unled(self, mark: NoLease) -> Iterator[None]:
+        """Report a run without a lease to the listeners."""
+        report = RunReport(self.elector._listeners, mark.name)
+        report.settled("on_unled")
+        error: BaseException | None = None
+        try:
+            yield
+        except BaseException as caught:
+            error = caught
+            raise
+        finally:
+            report.unled_ended(error)
+
+    def skipped(self) -> Any:
+        return Skipped("unavailable") if self.result else None
+
+
+def decorator(elector: Any, name: NameSource, failure_mode: FailureMode, result: bool) -> Callable[[Function], Function]:
+    """Return the decorator for one function. See ``tenure.electors.decorators.decorators.leader_only``."""
+    if failure_mode not in get_args(FailureMode):
+        raise UsageError(f"failure_mode={failure_mode!r} is not known", 'give "raise", "skip" or "run_anyway"')
+    if not isinstance(result, bool):
+        raise UsageError(f"result is {type(result).__name__}", "give True or False")
+
+    def decorate(function: Function) -> Function:
+        in_tasks = inspect.iscoroutinefunction(function) if callable(elector) else isinstance(elector, AsyncLeaderElector)
+        wrap = _wrapper_for(function, in_tasks)
+        return wrap(_DecoratedFunction(elector, name, failure_mode, result, function), function)
+
+    return decorate
+
+
+def _wrapper_for(function: Function, in_tasks: bool) -> Callable[[_DecoratedFunction, Function], Function]:
+    if isinstance(function, (staticmethod, classmethod, type)):
+        raise UsageError(
+            f"a {type(function).__name__} cannot be decorated",
+            "decorate the function itself, below @staticmethod or @classmethod",
+        )
+    if not in_tasks:
+        check_sync(function)
+        return _plain
+    check_async(function)
+    return _coroutine
+
+
+def _shown(function: Any) -> str:
+    return getattr(function, "__qualname__", None) or type(function).__qualname__
+
+
+def _plain(guard: _DecoratedFunction, function: Function) -> Function:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        name = guard.name(args, kwargs)
+        begun: list[bool] = []
+
+        @functools.wraps(function)
+        def action() -> Any:
+            begun.append(True)
+            return function(*args, **kwargs)
+
+        try:
+            return guard.run()(name, action)
+        except OUTAGE as error:
+            # An outage that the function itself met is its own error.
+            if begun or guard.raises(error):
+                raise
+            outage = error
+        mark = guard.without(name, outage)
+        if mark is None:
+            return guard.skipped()
+        return _unled(guard, mark, outage, functools.partial(function, *args, **kwargs))
+
+    return call
+
+
+def _unled(guard: _DecoratedFunction, mark: NoLease, outage: CoordinationError, action: functools.partial[Any]) -> Any:
+    context.push(mark)
+    try:
+        with guard.unled(mark):
+            value = action()
+    except Exception as error:
+        if guard.result:
+            return Unled(None, error, outage)
+        raise
+    finally:
+        context.remove(mark)
+    if (refused := check_returned(action, value)) is not None:
+        raise UsageError(
+            f"{_shown(action.func)} returned work that has not run, in a run without a lease", refused.hint
+        )
+    return Unled(value, None, outage) if guard.result else value
+
+
+def _coroutine(guard: _DecoratedFunction, function: Function) -> Function:
+    @functools.wraps(function)
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        name = guard.name(args, kwargs)
+        begun: list[bool] = []
+
+        @functools.wraps(function)
+        async def action() -> Any:
+            begun.append(True)
+            return await _awaited(function, args, kwargs)
+
+        try:
+            return await guard.run()(name, action)
+        except OUTAGE as error:
+            if begun or guard.raises(error):
+                raise
+            outage = error
+        mark = guard.without(name, outage)
+        if mark is None:
+            return guard.skipped()
+        context.push(mark)
+        try:
+            with guard.unled(mark):
+                value = await _awaited(function, args, kwargs)
+        except Exception as error:
+            if guard.result:
+                return Unled(None, error, outage)
+            raise
+        finally:
+            context.remove(mark)
+        return Unled(value, None, outage) if guard.result else value
+
+    return call
+
+
+async def _awaited(function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    work = function(*args, **kwargs)
+    if not inspect.isawaitable(work):
+        raise not_awaitable(function, work)
+    return await work

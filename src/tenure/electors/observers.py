@@ -1,0 +1,117 @@
+"""What listeners hear of a run, and when.
+
+A run only puts calls into queues (``_delivery_queue``), on its own thread or, after a loss, on the client's I/O thread. The calls
+themselves happen on other threads.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime, timezone
+from typing import Any, Final
+
+from tenure.core.errors import LossReason
+from tenure.core.runtime.env import entropy
+from tenure.electors.context import AnyLease
+from tenure.observe.delivery import queue_of
+from tenure.observe.listeners import ElectionEvent, ElectionListener
+from tenure.observe.recorder import History
+
+log = logging.getLogger(__name__)
+
+_RUN_ID_BYTES: Final = 16
+
+
+class Listeners:
+    """The listeners of one elector. ``clock`` measures the durations in their events."""
+
+    def __init__(self, listeners: tuple[ElectionListener, ...], clock: Callable[[], float]) -> None:
+        self.clock = clock
+        # A history has a queue for each sink, and needs no other in front of them.
+        self._queues = [(each, None if isinstance(each, History) else queue_of(each)) for each in listeners]
+
+    def __len__(self) -> int:
+        return len(self._queues)
+
+    def notify(self, method: str, event: ElectionEvent) -> None:
+        """Queue a call of each listener. This neither raises nor waits."""
+        for listener, queue in self._queues:
+            if queue is None:
+                getattr(listener, method)(event)
+            else:
+                queue.put(functools.partial(self._call, listener, method, event))
+
+    def _call(self, listener: ElectionListener, method: str, event: ElectionEvent) -> None:
+        try:
+            getattr(listener, method)(event)
+        except BaseException as error:
+            # SystemExit, too: it would only end the queue's thread.
+            log.exception(
+                "listener.failed listener=%s call=%s name=%s token=%s",
+                type(listener).__name__, method, event.name, event.token,
+            )  # fmt: skip
+            if method != "on_listener_failed":
+                self.notify("on_listener_failed", replace(event, reason=method, error=error))
+
+
+class RunReport:
+    """Turns the steps of one run, which begins now, into events."""
+
+    def __init__(self, listeners: Listeners, name: str) -> None:
+        self._listeners = listeners
+        self._since = listeners.clock()
+        self._event = ElectionEvent(name, run_id=entropy(_RUN_ID_BYTES).hex())
+        # One entry while the end is unreported. The I/O thread and the run's own may report it: the one that pops the entry does.
+        self._unreported: deque[None] = deque()
+        self._disarm: Callable[[], None] | None = None
+
+    def settled(self, method: str, **fields: Any) -> None:
+        """The wait for the name is over. Call ``method`` with these fields of the event, which later events keep."""
+        now, at = self._listeners.clock(), _wall_time()
+        self._event = replace(self._event, began_at=at, at=at, waited=now - self._since, **fields)
+        self._since = now
+        self._listeners.notify(method, self._event)
+
+    def elected(self, lease: AnyLease) -> None:
+        self.settled("on_elected", node_id=lease.node_id, slot=lease.slot, token=lease.token)
+        self._unreported.append(None)
+        self._disarm = lease.lost.on_set(lambda: self._end("on_lost", self._now(**_loss(lease))))
+
+    def ended(self, lease: AnyLease, outcome: str, error: BaseException | None, *, lost: bool) -> None:
+        """The work under ``lease`` has ended, or never began. The release follows."""
+        if self._disarm is not None:
+            self._disarm()
+        event = self._now(outcome=outcome, warnings=lease.warnings)
+        if isinstance(error, Exception):
+            self._listeners.notify("on_action_failed", replace(event, reason=type(error).__qualname__, error=error))
+        if lost:
+            event = replace(event, **_loss(lease))
+            self._end("on_lost", event)
+        else:
+            self._end("on_released", replace(event, reason=outcome))
+        self._listeners.notify("on_ended", replace(event, error=error))
+
+    def unled_ended(self, error: BaseException | None) -> None:
+        self._listeners.notify("on_ended", self._now(outcome="unled", error=error))
+
+    def _now(self, **fields: Any) -> ElectionEvent:
+        return replace(self._event, at=_wall_time(), held=self._listeners.clock() - self._since, **fields)
+
+    def _end(self, method: str, event: ElectionEvent) -> None:
+        try:
+            self._unreported.pop()
+        except IndexError:
+            return
+        self._listeners.notify(method, event)
+
+
+def _loss(lease: AnyLease) -> dict[str, Any]:
+    return {"reason": lease.lost.reason or LossReason.EXPIRED, "detail": lease.lost.detail}
+
+
+def _wall_time() -> float:
+    return datetime.now(timezone.utc).timestamp()

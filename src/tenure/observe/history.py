@@ -1,0 +1,209 @@
+"""History: a record of every run, the sinks that keep the records, and what you can learn from them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import logging
+import sqlite3
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from typing import Final
+
+from tenure.core import arguments
+from tenure.core.errors import UsageError
+from tenure.observe.recorder import History, HistorySink, RunRecord
+
+__all__ = [
+    "History",
+    "HistorySink",
+    "LoggingSink",
+    "MemorySink",
+    "Overlap",
+    "RunRecord",
+    "SQLiteSink",
+    "Takeover",
+    "overlaps",
+    "takeovers",
+]
+
+KEEP: Final = 100_000
+_KEEP_MAX: Final = 1 << 31
+_KEEP_FOR_MAX_MS: Final = 3660 * 24 * 3600 * 1000
+_BUSY_S: Final = 5.0
+_FIELDS: Final = [field.name for field in dataclasses.fields(RunRecord)]
+_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS tenure_runs (
+    run_id TEXT PRIMARY KEY, name TEXT NOT NULL, status TEXT NOT NULL, began_at REAL NOT NULL, ended_at REAL,
+    node_id TEXT, slot INTEGER, token INTEGER, error_type TEXT, message TEXT, reason TEXT
+);
+CREATE INDEX IF NOT EXISTS tenure_runs_by_time ON tenure_runs (began_at);
+"""
+_UPSERT: Final = f"INSERT OR REPLACE INTO tenure_runs ({', '.join(_FIELDS)}) VALUES ({', '.join('?' * len(_FIELDS))})"
+_SELECT: Final = f"SELECT {', '.join(_FIELDS)} FROM tenure_runs WHERE ? IS NULL OR name = ? ORDER BY began_at, run_id"
+_TRIM: Final = """DELETE FROM tenure_runs WHERE run_id IN
+(SELECT run_id FROM tenure_runs ORDER BY began_at DESC, run_id LIMIT -1 OFFSET ?)"""
+
+
+class MemorySink:
+    """Keeps the newest records in memory.
+
+    Args:
+        keep: the number of records, 1 to 2^31.
+    """
+
+    def __init__(self, keep: int = KEEP) -> None:
+        self._keep = _checked(keep)
+        self._guard = threading.Lock()
+        self._records: dict[str, RunRecord] = {}
+
+    def write(self, records: Sequence[RunRecord]) -> None:
+        with self._guard:
+            for record in records:
+                self._records[record.run_id] = record
+            for old in list(self._records)[: max(0, len(self._records) - self._keep)]:
+                del self._records[old]
+
+    def close(self) -> None:
+        """Do nothing: you can still read the records."""
+
+    def runs(self, name: str | None = None) -> list[RunRecord]:
+        """Return the runs in the order in which they began. ``name`` is a stored name; None for all names."""
+        with self._guard:
+            return [record for record in self._records.values() if name is None or record.name == name]
+
+
+class LoggingSink:
+    """Writes each record to a logger: ``run.completed name=… token=…``.
+
+    Args:
+        logger: the logger's name.
+        level: the level of the lines. Failed, lost and unled runs are warnings at least.
+    """
+
+    def __init__(self, logger: str = "tenure.runs", level: int = logging.INFO) -> None:
+        self._log = logging.getLogger(logger)
+        self._level = level
+
+    def write(self, records: Sequence[RunRecord]) -> None:
+        for record in records:
+            level = max(self._level, logging.WARNING) if record.status in ("failed", "lost", "unled") else self._level
+            self._log.log(
+                level,
+                "run.%s name=%s slot=%s token=%s node_id=%s run_id=%s reason=%s error=%s message=%r",
+                record.status, record.name, record.slot, record.token, record.node_id,
+                record.run_id, record.reason, record.error_type, record.message,
+            )  # fmt: skip
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+class SQLiteSink:
+    """Keeps the newest records in the table ``tenure_runs`` of an SQLite file. Several processes of one machine may share it.
+
+    Args:
+        path: the file. It is created if it does not exist.
+        keep: the number of records, 1 to 2^31.
+        keep_for: seconds, 1 s to 10 years, by the wall clock; None for no limit of time.
+
+    Raises:
+        UsageError: a bad argument. If the file cannot be used, that is logged and counted later: see ``History.failed``.
+    """
+
+    def __init__(self, path: str, *, keep: int = KEEP, keep_for: float | timedelta | None = None) -> None:
+        if not isinstance(path, str) or not path or path == ":memory:":
+            raise UsageError(f"path={path!r} is not a file", "give the path of a file, or use MemorySink")
+        self._path = path
+        self._keep = _checked(keep)
+        self._keep_s: float | None = None
+        if keep_for is not None:
+            self._keep_s = arguments.duration_ms(keep_for, "keep_for", 1000, _KEEP_FOR_MAX_MS) / 1000
+
+    def write(self, records: Sequence[RunRecord]) -> None:
+        with contextlib.closing(self._connect()) as connection, connection:
+            connection.executemany(_UPSERT, [dataclasses.astuple(record) for record in records])
+            connection.execute(_TRIM, (self._keep,))
+            if self._keep_s is not None:
+                oldest = datetime.now(timezone.utc).timestamp() - self._keep_s
+                connection.execute("DELETE FROM tenure_runs WHERE began_at < ?", (oldest,))
+
+    def close(self) -> None:
+        """Do nothing: the file is closed after each write."""
+
+    def runs(self, name: str | None = None) -> list[RunRecord]:
+        """Return the runs in the order in which they began. ``name`` is a stored name; None for all names.
+
+        Raises:
+            sqlite3.Error: the file cannot be read.
+        """
+        with contextlib.closing(self._connect()) as connection:
+            return [RunRecord(*row) for row in connection.execute(_SELECT, (name, name))]
+
+    def _connect(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(self._path, timeout=_BUSY_S)
+        try:
+            connection.executescript(_SCHEMA)
+            if "reason" not in [column[1] for column in connection.execute("PRAGMA table_info(tenure_runs)")]:
+                # The table of an older version. Another process may be faster.
+                with contextlib.suppress(sqlite3.OperationalError):
+                    connection.execute("ALTER TABLE tenure_runs ADD COLUMN reason TEXT")
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+def _checked(keep: object) -> int:
+    if isinstance(keep, bool) or not isinstance(keep, int) or not 1 <= keep <= _KEEP_MAX:
+        raise UsageError(f"keep={keep!r} is not a number of records", f"give 1 to {_KEEP_MAX}")
+    return keep
+
+
+@dataclass(frozen=True, slots=True)
+class Takeover:
+    """Two successive runs of one name and slot, by different nodes."""
+
+    before: RunRecord
+    after: RunRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Overlap:
+    """Two runs of one name and slot that overlapped, by the clocks of their processes."""
+
+    first: RunRecord
+    second: RunRecord
+
+
+def takeovers(runs: Iterable[RunRecord]) -> list[Takeover]:
+    """Find where a name and slot went from one node to another. Ordered by name, slot and token; no clock is used."""
+    led = sorted((run for run in runs if run.token is not None), key=lambda run: (run.name, run.slot or 0, run.token or 0))
+    return [
+        Takeover(before, after)
+        for before, after in itertools.pairwise(led)
+        if (before.name, before.slot) == (after.name, after.slot) and before.node_id != after.node_id
+    ]
+
+
+def overlaps(runs: Iterable[RunRecord]) -> list[Overlap]:
+    """Find runs of one name and slot that overlapped: after a loss, in an outage, or because clocks differ.
+
+    A run without a known end overlaps with no run that began after it.
+    """
+    return list(_overlapping(sorted(runs, key=lambda run: (run.name, run.began_at, run.run_id))))
+
+
+def _overlapping(runs: list[RunRecord]) -> Iterator[Overlap]:
+    for _, group in itertools.groupby((run for run in runs if run.status != "skipped"), key=lambda run: run.name):
+        open_: list[RunRecord] = []
+        for run in group:
+            open_ = [other for other in open_ if other.ended_at is not None and other.ended_at > run.began_at]
+            for other in open_:
+                # A run without a lease has no slot, so it overlaps with every slot.
+                if other.slot is None or run.slot is None or other.slot == run.slot:
+                    yield Overlap(other, run)
+            open_.append(run)

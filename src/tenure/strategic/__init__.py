@@ -1,0 +1,38 @@
+"""Strategic election: a strategy chooses the leader among registered candidates."""
+
+from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, ElectionResult, Strategy
+from tenure.strategic.elector import AsyncStrategicLeaderElector, StrategicLeaderElector
+from tenure.strategic.scorers import (
+    IdleTimeScorer,
+    RecentSuccessScorer,
+    SuccessRateScorer,
+    WeightedScorer,
+    WeightScorer,
+)
+from tenure.strategic.strategies import (
+    FifoStrategy,
+    RandomStrategy,
+    RankedStrategy,
+    ScoredStrategy,
+    WeightedRandomStrategy,
+)
+
+__all__ = [
+    "AsyncStrategicLeaderElector",
+    "Candidacy",
+    "CandidateInfo",
+    "Candidates",
+    "ElectionResult",
+    "FifoStrategy",
+    "IdleTimeScorer",
+    "RandomStrategy",
+    "RankedStrategy",
+    "RecentSuccessScorer",
+    "ScoredStrategy",
+    "StrategicLeaderElector",
+    "Strategy",
+    "SuccessRateScorer",
+    "WeightScorer",
+    "WeightedRandomStrategy",
+    "WeightedScorer",
+]

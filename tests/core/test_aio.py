@@ -1,0 +1,177 @@
+"""``tenure.aio``: coordinators whose verbs you await, and the way from one kind to the other."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+import tenure
+import tenure.electors
+import tenure.jobs
+import tenure.types
+from tests.support_cluster import free_ports
+
+pytestmark = pytest.mark.fast
+
+
+def test_every_way_in_gives_a_coordinator_whose_verbs_are_awaited() -> None:
+    async def lead(coordinator: tenure.types.AsyncCoordinator) -> str:
+        lease = await coordinator.acquire("job")
+        assert lease is not None
+        await coordinator.records.put("last", b"1", lease=lease)
+        assert (await coordinator.state("job")).leader is not None
+        await lease.release()
+        return lease.name
+
+    async def main() -> list[str]:
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        async with (
+            await tenure.aio.join(address, single=True, ephemeral=True, ready_timeout=20) as node,
+            await tenure.aio.connect(address) as client,
+            tenure.aio.local(node_id="me") as alone,
+        ):
+            assert alone.node_id == "me"
+            return [await lead(coordinator) for coordinator in (node, client, alone)]
+
+    assert asyncio.run(main()) == ["job"] * 3
+
+
+def test_each_kind_leads_to_the_other(tenure_local: tenure.Coordinator) -> None:
+    awaited = tenure_local.aio
+    assert isinstance(awaited, tenure.types.AsyncCoordinator)
+    assert awaited.blocking is tenure_local
+    assert (tenure_local.blocking, awaited.aio) == (tenure_local, awaited)
+
+
+async def _done(value: str) -> str:
+    return value
+
+
+ELECTORS: dict[str, Callable[[Any], Any]] = {
+    "blocking": lambda coordinator: tenure.LeaderElector(coordinator).run_if_leader("job", lambda: "done"),
+    "group": lambda coordinator: tenure.LeaderGroupElector(coordinator).run_if_leader("job", lambda: "done"),
+    "thread": lambda coordinator: tenure.electors.ThreadLeaderElector(coordinator).run_if_leader("job", lambda: "done").result(20),
+    "strategic": lambda coordinator: tenure.StrategicLeaderElector(coordinator).run_if_leader("job", lambda: "done"),
+    "asyncio": lambda coordinator: asyncio.run(tenure.aio.LeaderElector(coordinator).run_if_leader("job", _done, "done")),
+    "asyncio group": lambda coordinator: asyncio.run(
+        tenure.aio.LeaderGroupElector(coordinator).run_if_leader("job", _done, "done")
+    ),
+    "asyncio strategic": lambda coordinator: asyncio.run(
+        tenure.aio.StrategicLeaderElector(coordinator).run_if_leader("job", _done, "done")
+    ),
+}
+
+
+@pytest.mark.parametrize("run", ELECTORS.values(), ids=ELECTORS)
+def test_every_elector_takes_either_kind(run: Callable[[Any], Any], tenure_local: tenure.Coordinator) -> None:
+    assert run(tenure_local) == "done"
+    assert run(tenure_local.aio) == "done"
+
+
+def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator) -> None:
+    with tenure.LeaderLatch(tenure_local.aio) as latch:
+        latch.start("latch")
+        assert latch.wait(20)
+
+    async def main() -> None:
+        ran = asyncio.Event()
+        async with tenure.aio.LeaderLatch(tenure_local) as latch:
+            await latch.start("latch")
+            assert await latch.wait(20)
+
+        @tenure.leader_scheduled(tenure.aio.LeaderElector(tenure_local), "often", every=0.1)
+        async def often(due: object) -> None:
+            ran.set()
+
+        assert isinstance(often, tenure.jobs.AsyncSchedule)
+        async with often:
+            await asyncio.wait_for(ran.wait(), 20)
+
+    asyncio.run(main())
+
+
+def test_aio_has_the_asyncio_form_of_every_name_that_has_one() -> None:
+    """A new ``AsyncX`` must also be in ``tenure.aio``, under its plain name."""
+    forms: dict[str, object] = {name.removeprefix("Async"): getattr(tenure, name) for name in dir(tenure) if name.startswith("Async")}
+    assert forms
+    assert {name: getattr(tenure.aio, name, None) for name in forms} == forms
+    assert set(tenure.aio.__all__) <= {*dir(tenure), *tenure.recipes.__all__}
+
+
+PROGRAM = """
+import asyncio, logging, tenure
+
+logging.basicConfig(format="%(message)s")
+
+
+async def awaited(coordinator):
+    async with await coordinator.aio.acquire("first"):
+        await coordinator.aio.state("first")
+
+
+async def main():
+    with tenure.local() as coordinator:
+        await awaited(coordinator)
+        print("silent so far", flush=True)
+        {first}
+        coordinator.state("second")
+
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first", "expected"),
+    [
+        ('coordinator.acquire("job").release()', "loop.blocked by=Coordinator.acquire at=<string>:16 "),
+        ('tenure.LeaderElector(coordinator).run_if_leader("job", int)', "await tenure.aio.LeaderElector.run_if_leader(…) there"),
+        ('tenure.LeaderElector(coordinator).leading("job").__enter__()', "use async with there"),
+    ],
+)
+def test_a_verb_that_blocks_a_running_loop_says_so_once(first: str, expected: str) -> None:
+    program = PROGRAM.format(first=first)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout == "silent so far\n"
+    said = [line for line in done.stderr.splitlines() if line.startswith("loop.blocked")]
+    assert len(said) == 1, done.stderr
+    assert expected in said[0]
+
+
+JOINING = """
+import asyncio, tenure
+
+
+async def main():
+    tenure.join("127.0.0.1:{port}", single=True, ephemeral=True).close()
+
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_joining_from_a_running_loop_names_the_form_to_await() -> None:
+    command = [sys.executable, "-c", JOINING.format(port=free_ports(1)[0])]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    assert "await tenure.aio.join(…) there" in done.stderr
+
+
+def test_a_cancelled_verb_leaves_nothing_behind(tenure_local: tenure.Coordinator) -> None:
+    async def give_up(work: Coroutine[Any, Any, Any]) -> None:
+        task = asyncio.ensure_future(work)
+        await asyncio.sleep(0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(give_up(tenure_local.aio.acquire("job")))
+    lease = tenure_local.acquire("job", wait_time=5)
+    assert lease is not None
+    lease.release()

@@ -1,0 +1,37 @@
+"""Leases are renewed even if their own work blocks the event loop, or never lets another thread run."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+import tenure
+import tenure.electors
+
+LEASE_S = 2.0
+BUSY_S = 3.0
+"""So long nothing else runs where the work runs: longer than the lease, and not by so much that waiting for it hurts."""
+
+
+def busy() -> None:
+    threading.Event().wait(BUSY_S)
+
+
+@pytest.mark.parametrize("form", ["loop", "thread"])
+@pytest.mark.shows("A8")
+def test_work_that_lets_nothing_else_run_keeps_its_lease(form: str) -> None:
+    options = tenure.ElectionOptions(lease_time=LEASE_S, auto_extend=True)
+
+    async def blocks_its_loop() -> None:
+        busy()
+
+    with tenure.local() as coordinator:
+        if form == "loop":
+            elector = tenure.electors.AsyncLeaderElector(coordinator, options)
+            result = asyncio.run(elector.run_if_leader_result("job", blocks_its_loop))
+        else:
+            result = tenure.LeaderElector(coordinator, options).run_if_leader_result("job", busy)
+        assert isinstance(result, tenure.Elected), result
+        assert coordinator.state("job").leader is None

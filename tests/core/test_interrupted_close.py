@@ -1,0 +1,131 @@
+"""If the caller of ``close`` is interrupted, the client closes without it, and its I/O thread ends."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+import time
+from collections.abc import Callable
+
+import pytest
+
+import tenure
+from tenure.cluster.client.backend import raft_of
+from tenure.core import backend
+from tenure.core.coordinator import Coordinator
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+WITHIN_S = 10.0
+
+
+def cancelled(opened: Coordinator) -> None:
+    async def main() -> None:
+        closing = asyncio.ensure_future(opened.aio.close(limit=0.2))
+        await asyncio.sleep(0)
+        closing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await closing
+
+    asyncio.run(main())
+
+
+def without_a_loop(opened: Coordinator) -> None:
+    with pytest.raises(RuntimeError, match="no running event loop"):
+        opened.aio.close(limit=0.2).send(None)
+
+
+async def _entered(opened: Coordinator) -> None:
+    async with opened.aio:
+        await asyncio.get_running_loop().create_future()
+
+
+def in_a_coroutine_that_is_closed(opened: Coordinator) -> None:
+    async def main() -> None:
+        run = _entered(opened)
+        run.send(None)
+        run.close()
+
+    asyncio.run(main())
+
+
+def in_a_coroutine_whose_loop_is_closed(opened: Coordinator) -> None:
+    loop = asyncio.new_event_loop()
+    run = _entered(opened)
+    task = loop.create_task(run)
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    # The task never runs again, and asyncio must not log that.
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
+    run.close()
+
+
+def interrupted(opened: Coordinator) -> None:
+    lease = opened.acquire("job")
+    assert lease is not None
+    closing, over = threading.Event(), threading.Event()
+    main = threading.main_thread().ident or 0
+
+    def interrupt(*_: object) -> None:
+        if not over.is_set():
+            over.set()
+            lease.release_soon()
+            raise KeyboardInterrupt
+
+    def pester() -> None:
+        # More than once: a signal just before the main thread blocks does not wake it.
+        closing.wait(WITHIN_S)
+        while not over.wait(0.02):
+            signal.pthread_kill(main, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    thread = threading.Thread(target=pester)
+    thread.start()
+    lease.lost.on_set(closing.set)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            opened.close(limit=60)
+    finally:
+        over.set()
+        thread.join()
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize(
+    "give_up",
+    [
+        cancelled,
+        without_a_loop,
+        in_a_coroutine_that_is_closed,
+        in_a_coroutine_whose_loop_is_closed,
+        interrupted,
+    ],
+)
+@pytest.mark.shows("D3")
+def test_an_interrupted_close_still_ends_the_io_thread(give_up: Callable[[Coordinator], None]) -> None:
+    before = set(threading.enumerate())
+    opened = tenure.local()
+    (io,) = (thread for thread in set(threading.enumerate()) - before if thread.name == "tenure-local")
+    give_up(opened)
+    eventually(lambda: not io.is_alive(), WITHIN_S, "the I/O thread has ended")
+    opened.close()
+
+
+@pytest.mark.slow
+@pytest.mark.shows("D3")
+def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "FLUSH_S", 0.0)
+    monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
+    opened = tenure.local()
+    held = opened.acquire("job")
+    assert held is not None
+    patient = threading.Thread(target=lambda: asyncio.run(opened.aio.close(limit=60)), daemon=True)
+    patient.start()
+    assert held.lost.wait(WITHIN_S)
+    # The I/O thread sees the second close only after that has timed out.
+    raft_of(opened).dispatcher.post(time.sleep, 0.3)
+    opened.close(limit=0.2)
+    patient.join(3)
+    assert not patient.is_alive()

@@ -1,0 +1,162 @@
+"""Why a lease was lost: one reason everywhere, and what was known. With real nodes that are killed, frozen or cut off."""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure import ElectionOptions
+from tenure.errors import LossReason
+from tenure.observe import ElectionEvent, ElectionListener
+from tenure.observe.history import History, MemorySink
+from tenure.observe.listeners import flush
+from tenure.observe.metrics import MemoryMetrics
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+from tests.support_cluster import NodeGroup
+
+LEASE_S = 1.5
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Iterator[NodeGroup]:
+    with NodeGroup(tmp_path, size=1) as group:
+        yield group
+
+
+def lost_lease(coordinator: tenure.Coordinator, *, auto_extend: bool = True) -> tenure.Lease:
+    lease = coordinator.acquire("job", lease_time=LEASE_S, auto_extend=auto_extend)
+    assert lease is not None
+    assert (lease.lost.reason, lease.lost.detail) == (None, "")
+    return lease
+
+
+class Losses(ElectionListener):
+    def __init__(self) -> None:
+        self.events: list[ElectionEvent] = []
+
+    def on_lost(self, event: ElectionEvent) -> None:
+        self.events.append(event)
+
+
+def test_the_reason_is_the_same_everywhere_after_a_node_was_killed(
+    group: NodeGroup, caplog: pytest.LogCaptureFixture
+) -> None:
+    listener, metrics, sink = Losses(), MemoryMetrics(), MemorySink()
+    leases: list[tenure.Lease] = []
+
+    def work() -> None:
+        lease = tenure.assert_leader()
+        assert isinstance(lease, tenure.Lease)
+        leases.append(lease)
+        group.nodes[0].kill()
+        assert lease.lost.wait(20)
+
+    with tenure.connect(group.endpoints, timeout=1) as coordinator, History(sink) as history:
+        options = ElectionOptions(lease_time=LEASE_S, auto_extend=True)
+        elector = tenure.LeaderElector(
+            coordinator, options, listeners=[listener], history=history, metrics=metrics
+        )
+        with caplog.at_level(logging.WARNING):
+            result = elector.run_if_leader_result("job", work)
+        assert flush(20)
+    assert isinstance(result, tenure.LeaseLost)
+    lost = leases[0].lost
+    assert lost.reason is LossReason.UNREACHABLE
+    known = rf"last renewed [12]\.\d s ago; {group.endpoints}: (Connection refused|Connect call failed).*"
+    assert re.fullmatch(known, lost.detail), lost.detail
+    assert (result.reason, result.detail) == (lost.reason, lost.detail)
+    assert [(event.reason, event.detail) for event in listener.events] == [(lost.reason, lost.detail)]
+    assert metrics.counted("lost", reason="unreachable") == 1
+    assert [(run.status, run.reason, run.message) for run in sink.runs()] == [("lost", "unreachable", lost.detail)]
+    assert f"lease_time={LEASE_S:g} reason=unreachable: {lost.detail}" in caplog.text
+    with pytest.raises(tenure.LeaseLostError, match=re.escape(lost.detail)) as caught:
+        leases[0].check()
+    assert caught.value.reason is LossReason.UNREACHABLE
+    assert pickle.loads(pickle.dumps(caught.value)).reason is LossReason.UNREACHABLE
+
+
+def test_a_frozen_node_is_named(group: NodeGroup) -> None:
+    with tenure.connect(group.endpoints, timeout=1) as coordinator:
+        lease = lost_lease(coordinator)
+        group.nodes[0].pause()
+        assert lease.lost.wait(20)
+        assert lease.lost.reason is LossReason.UNREACHABLE
+        assert f"{group.endpoints} did not answer" in lease.lost.detail
+        coordinator.close(limit=0)
+
+
+def test_a_lease_that_nothing_renews_expires_whatever_the_connection(tenure_local: tenure.Coordinator) -> None:
+    lease = lost_lease(tenure_local, auto_extend=False)
+    assert lease.lost.wait(20)
+    assert lease.lost.reason is LossReason.EXPIRED
+    assert lease.lost.detail == "last renewed 1.5 s ago, without auto_extend"
+
+
+def test_a_revocation_a_close_and_a_release_are_told_apart(tenure_fake: FakeCoordinator) -> None:
+    leases = [tenure_fake.acquire(name) for name in ("revoked", "closing", "released")]
+    revoked, closing, released = (lease for lease in leases if lease is not None)
+    assert tenure_fake.revoke("revoked") == 1
+    eventually(revoked.lost.is_set, what="the holder learns of it")
+    released.release()
+    with pytest.raises(tenure.LeaseLostError) as caught:
+        released.check()
+    tenure_fake.close(limit=0)
+    assert (revoked.lost.reason, closing.lost.reason) == (LossReason.REVOKED, LossReason.CLOSING)
+    assert (caught.value.reason, released.lost.reason) == (LossReason.RELEASED, None)
+
+
+PAUSED = """
+import sys, tenure
+with tenure.connect(sys.argv[1]) as coordinator:
+    lease = coordinator.acquire("job", lease_time=1.5, auto_extend=True)
+    print("holds", flush=True)
+    sys.stdin.readline()
+    print(repr(lease.lost.reason), lease.lost.detail, flush=True)
+    coordinator.close(limit=0)
+"""
+
+
+def test_a_process_that_stood_still_says_so(group: NodeGroup) -> None:
+    command = [sys.executable, "-c", PAUSED, group.endpoints]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
+        assert holder.stdin is not None
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == "holds\n"
+        os.kill(holder.pid, signal.SIGSTOP)
+        stopped = time.monotonic()
+        holder.stdin.write("go\n")
+        holder.stdin.flush()
+        eventually(lambda: time.monotonic() > stopped + 2.5)
+        os.kill(holder.pid, signal.SIGCONT)
+        said = holder.stdout.readline()
+        assert said.startswith("<LossReason.PAUSED: 'paused'> last renewed "), said
+        assert "this process stood still for 2." in said
+
+
+FORKED = """
+import os, tenure
+with tenure.local() as coordinator:
+    lease = coordinator.acquire("job", auto_extend=True)
+    if not os.fork():
+        print(repr(lease.lost.reason), flush=True)
+        os._exit(0)
+    os.wait()
+    print(lease.lost.reason, lease.release(), flush=True)
+"""
+
+
+def test_a_forked_child_knows_whose_lease_it_is() -> None:
+    done = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout.splitlines() == ["<LossReason.PROCESS_FORKED: 'process_forked'>", "None True"]

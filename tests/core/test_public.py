@@ -1,0 +1,120 @@
+"""The public names of ``tenure``: they have docstrings, and their examples run."""
+
+from __future__ import annotations
+
+import asyncio
+import doctest
+import importlib
+import inspect
+import subprocess
+import sys
+from collections.abc import Callable
+
+import pytest
+
+import tenure
+from tests.house import ROOT, files, module_of, read
+from tests.support_cluster import free_ports
+
+pytestmark = pytest.mark.fast
+
+
+def modules_with_examples() -> list[str]:
+    return [module_of(name) for name in files("cluster", "src") if ">>> " in read(name)]
+
+
+@pytest.mark.parametrize("name", modules_with_examples())
+def test_examples_run(name: str) -> None:
+    if name.startswith("tenure.integrations."):
+        pytest.importorskip(name, exc_type=ImportError)
+    result = doctest.testmod(importlib.import_module(name))
+    assert result.attempted
+    assert not result.failed
+
+
+def test_there_are_examples() -> None:
+    assert {"tenure", "tenure.testing", "tenure.core.coordinator"} <= set(modules_with_examples())
+
+
+def test_a_star_import_brings_every_public_name() -> None:
+    found: dict[str, object] = {}
+    exec("from tenure import *", found)
+    assert "LeaderElector" in found
+    assert found.keys() - {"__builtins__"} == set(dir(tenure))
+
+
+def test_first_look_is_small() -> None:
+    assert dir(tenure) == sorted(tenure.__all__)
+    assert len(tenure.__all__) <= 32
+
+
+@pytest.mark.slow
+def test_library_works_without_the_raft_backend() -> None:
+    script = """
+import importlib, pkgutil, sys
+sys.modules["tenure.cluster"] = None
+import tenure, tenure.aio, tenure.electors, tenure.fencing, tenure.integrations, tenure.jobs, tenure.recipes, tenure.strategic
+for found in pkgutil.iter_modules(tenure.integrations.__path__):
+    try:
+        importlib.import_module(f"tenure.integrations.{found.name}")
+    except ImportError as error:
+        assert "cluster" not in str(error) + str(error.__cause__), error
+from tests.contract.support_backend import plain
+with plain() as coordinator:
+    elector = tenure.LeaderElector(coordinator)
+    print(elector.run_if_leader("a", elector.run_if_leader, "b", lambda: [tenure.assert_leader(name).token for name in "ab"]))
+    try:
+        coordinator.members.list()
+    except tenure.UsageError as error:
+        print(error.detail)
+"""
+    found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True, timeout=60)
+    assert found.stdout == "[1, 1]\nmembers does not work on a plain backend\n"
+
+
+def test_every_public_name_says_what_it_is() -> None:
+    assert not [name for name in dir(tenure) if not inspect.getdoc(getattr(tenure, name))]
+
+
+def test_what_opens_for_threads_opens_for_tasks_with_the_same_arguments() -> None:
+    for name in ("connect", "join"):
+        blocking, twin = getattr(tenure, name), getattr(tenure.aio, name)
+        assert inspect.iscoroutinefunction(twin)
+        assert inspect.signature(twin).parameters == inspect.signature(blocking).parameters
+
+
+@pytest.mark.slow
+def test_the_raft_engine_is_imported_only_when_a_node_starts() -> None:
+    script = "import sys, tenure\nwith tenure.local() as c, c.acquire('job'): print('pysyncobj' in sys.modules)"
+    found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)
+    assert found.stdout.strip() == "False"
+
+
+def test_a_node_in_a_loop_is_joined_and_closed_without_blocking_it() -> None:
+    async def main() -> object:
+        (port,) = free_ports(1)
+        address = f"127.0.0.1:{port}"
+        async with (
+            await tenure.aio.join(address, single=True, ephemeral=True, ready_timeout=20) as node,
+            await tenure.aio.connect(address) as client,
+        ):
+            lease = await node.acquire("job")
+            assert lease is not None
+            assert await client.acquire("job") is None
+            return await lease.release()
+
+    assert asyncio.run(main()) is True
+
+
+def test_bad_doors_are_refused_at_once() -> None:
+    openings: list[Callable[[], object]] = [
+        lambda: tenure.join("127.0.0.1:7101"),
+        lambda: tenure.join("nowhere", single=True),
+        lambda: tenure.join("127.0.0.1:7101", ["127.0.0.1:7102"], durability="perhaps"),  # type: ignore[arg-type]
+        lambda: tenure.connect(""),
+        lambda: tenure.connect("127.0.0.1"),
+        lambda: tenure.connect("127.0.0.1:7101", timeout=0),
+    ]
+    for opening in openings:
+        with pytest.raises(tenure.UsageError):
+            opening()

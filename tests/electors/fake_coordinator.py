@@ -1,0 +1,174 @@
+"""A coordinator that grants, loses and releases leases on command."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from tenure.core.errors import LeaseLostError, LossReason
+from tenure.core.values import Outcome
+from tenure.electors.results import LeaseLost
+
+
+class FakeLost:
+    reason = LossReason.EXPIRED
+    detail = "last renewed 1.0 s ago"
+
+    def __init__(self) -> None:
+        self._set = False
+        self._callbacks: list[Callable[[], object]] = []
+
+    def is_set(self) -> bool:
+        return self._set
+
+    def on_set(self, callback: Callable[[], object]) -> Callable[[], None]:
+        if self._set:
+            callback()
+        self._callbacks.append(callback)
+        return lambda: self._callbacks.remove(callback)
+
+    def set(self) -> None:
+        self._set = True
+        for callback in list(self._callbacks):
+            callback()
+
+    @property
+    def watched(self) -> int:
+        return len(self._callbacks)
+
+
+def lost_run(value: Any, cause: BaseException | None, token: int) -> LeaseLost[Any]:
+    """Return the result of a run whose lease this coordinator has lost."""
+    return LeaseLost(value, cause, token, FakeLost.reason, FakeLost.detail)
+
+
+class FakeLease:
+    """The part that both kinds of leases share; also a ``Lease``."""
+
+    def __init__(self, owner: FakeCoordinator, name: str, token: int, node_id: str) -> None:
+        self._owner = owner
+        self.name = name
+        self.token = token
+        self.slot = 0
+        self.node_id = node_id
+        self.lost = FakeLost()
+        self.warnings = 0
+
+    def check(self) -> None:
+        if self.lost.is_set():
+            raise LeaseLostError(f"{self.name!r} is over")
+
+    def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
+        self._owner.give_back(self, outcome)
+
+    def release(self, outcome: Outcome = Outcome.COMPLETED) -> Any:
+        self._owner.give_back(self, outcome)
+        if self._owner.release_error is not None:
+            raise self._owner.release_error
+        return True
+
+
+class FakeAsyncLease(FakeLease):
+    def for_threads(self) -> FakeLease:
+        return self
+
+    def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
+        self._owner.give_back(self, outcome)
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self._owner.release_error is not None:
+            future.set_exception(self._owner.release_error)
+        elif self._owner.hold_releases:
+            self._owner.releasing.append(future)
+        else:
+            future.set_result(True)
+        return future
+
+
+class FakeAio:
+    def __init__(self, owner: FakeCoordinator) -> None:
+        self._owner = owner
+
+    async def acquire(self, name: str, **options: Any) -> FakeAsyncLease | None:
+        await asyncio.sleep(0)
+        lease: FakeAsyncLease | None = self._owner.grant(FakeAsyncLease, name, options)
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            # A real coordinator also gives back a grant whose caller was cancelled meanwhile.
+            if lease is not None:
+                self._owner.give_back(lease, Outcome.NOT_STARTED)
+            raise
+        return lease
+
+    async def state(self, name: str, *, timeout: float = 5.0, consistent: bool = False) -> SimpleNamespace:
+        await asyncio.sleep(0)
+        return self._owner.state(name, timeout=timeout)
+
+
+class FakeCoordinator:
+    """Grants every name that nobody holds.
+
+    Attributes:
+        outcomes: how each lease was given back, by token.
+        acquired: the options of every attempt.
+        born_lost: grant leases that are lost already.
+        release_error: raised by every release, after it was done.
+        state_error: raised by every ``state``.
+        hold_releases: let asyncio releases wait until ``let_releases_go``.
+    """
+
+    def __init__(self) -> None:
+        self._tokens = itertools.count(1)
+        self.held: dict[str, FakeLease] = {}
+        self.outcomes: dict[int, Outcome] = {}
+        self.acquired: list[dict[str, Any]] = []
+        self.born_lost = False
+        self.release_error: Exception | None = None
+        self.state_error: Exception | None = None
+        self.hold_releases = False
+        self.releasing: list[asyncio.Future[bool]] = []
+
+    @property
+    def aio(self) -> Any:
+        return FakeAio(self)
+
+    @property
+    def blocking(self) -> FakeCoordinator:
+        return self
+
+    def acquire(self, name: str, **options: Any) -> FakeLease | None:
+        lease: FakeLease | None = self.grant(FakeLease, name, options)
+        return lease
+
+    def state(self, name: str, *, timeout: float = 5.0, consistent: bool = False) -> SimpleNamespace:
+        if self.state_error is not None:
+            raise self.state_error
+        holder = self.held.get(name)
+        return SimpleNamespace(leader=None if holder is None else SimpleNamespace(node_id=holder.node_id))
+
+    def grant(self, kind: type[Any], name: str, options: dict[str, Any]) -> Any:
+        self.acquired.append(options)
+        if name in self.held:
+            return None
+        lease = kind(self, name, next(self._tokens), options["node_id"] or "fake")
+        if self.born_lost:
+            lease.lost.set()
+        self.held[name] = lease
+        return lease
+
+    def give_back(self, lease: FakeLease, outcome: Outcome) -> None:
+        if lease.token not in self.outcomes:
+            self.outcomes[lease.token] = outcome
+            if self.held.get(lease.name) is lease:
+                del self.held[lease.name]
+
+    def let_releases_go(self) -> None:
+        for future in self.releasing:
+            future.set_result(True)
+
+    def lose(self, name: str) -> None:
+        """Lose the lease and free the name."""
+        self.held.pop(name).lost.set()

@@ -1,0 +1,43 @@
+"""The background loop and its threads, which all latches and futures of a process share."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import tenure
+import tenure.electors
+from tenure.core.runtime.thread_pool import ThreadPool
+from tenure.electors import background as _background
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def test_latches_that_work_while_they_lead_keep_neither_each_other_nor_futures_waiting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    home = _background.background()
+    # So few threads that three latches are too many.
+    monkeypatch.setattr(home, "workers", ThreadPool("tenure-worker", 2))
+    over = threading.Event()
+    working: list[str] = []
+
+    def work(lease: Any) -> None:
+        working.append(lease.name)
+        over.wait(20)
+
+    with tenure.local() as coordinator, ThreadPoolExecutor(1) as pool:
+        latches = [tenure.LeaderLatch(coordinator, on_elected=work) for _ in range(3)]
+        for number, latch in enumerate(latches):
+            latch.start(f"job-{number}")
+        try:
+            eventually(lambda: len(working) == 3, 10, "each that leads works")
+            assert tenure.electors.FutureLeaderElector(coordinator).run_if_leader("other", pool.submit, abs, -1).result(10) == 1
+        finally:
+            over.set()
+            for latch in latches:
+                latch.close()

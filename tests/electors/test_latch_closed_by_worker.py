@@ -1,0 +1,69 @@
+"""A latch's own worker closes the latch while ``on_lost`` waits for the worker. Neither waits for ever."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure import LeaderLatch
+from tenure.electors import AsyncLeaderLatch
+from tests.support import eventually
+
+WITHIN_S = 10.0
+
+
+@pytest.mark.shows("D3")
+def test_a_task_that_steps_down_may_be_waited_for() -> None:
+    async def main(coordinator: Any) -> None:
+        elected, over = asyncio.Event(), asyncio.Event()
+        working: list[asyncio.Task[None]] = []
+
+        async def work() -> None:
+            await elected.wait()
+            await latch.close()
+
+        async def lost(_: Any) -> None:
+            await working[0]
+            over.set()
+
+        latch = AsyncLeaderLatch(
+            coordinator, on_elected=lambda _: working.append(asyncio.create_task(work())), on_lost=lost
+        )
+        await latch.start("job")
+        assert await latch.wait(WITHIN_S)
+        await asyncio.to_thread(eventually, lambda: working and latch._calling is None, WITHIN_S)
+        elected.set()
+        await asyncio.wait_for(over.wait(), WITHIN_S)
+        await latch.close()
+
+    with tenure.local() as coordinator:
+        asyncio.run(main(coordinator))
+        assert coordinator.state("job", consistent=True).leader is None
+
+
+@pytest.mark.shows("D3")
+def test_so_may_a_thread_that_sees_the_lease() -> None:
+    elected = threading.Event()
+    working: list[threading.Thread] = []
+
+    def work() -> None:
+        elected.wait(WITHIN_S)
+        latch.close()
+
+    def begin(_: Any) -> None:
+        working.append(threading.Thread(target=contextvars.copy_context().run, args=(work,), daemon=True))
+        working[0].start()
+
+    with tenure.local() as coordinator:
+        latch = LeaderLatch(coordinator, on_elected=begin, on_lost=lambda _: working[0].join())
+        latch.start("job")
+        assert latch.wait(WITHIN_S)
+        eventually(lambda: working and not latch._calling, WITHIN_S)
+        elected.set()
+        eventually(lambda: coordinator.state("job", consistent=True).leader is None, WITHIN_S)
+        latch.close()

@@ -1,0 +1,251 @@
+"""``latch.run``: work that goes on for as long as this process leads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.electors.background import background
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def test_a_task_is_cancelled_when_the_lease_is_lost_and_begins_again() -> None:
+    async def main(coordinator: FakeCoordinator) -> Any:
+        tokens: list[int] = []
+        cancelled = asyncio.Event()
+
+        async def work(answer: str) -> str:
+            tokens.append(tenure.assert_leader().token)
+            if len(tokens) == 1:
+                try:
+                    coordinator.lose("poller")
+                    await asyncio.Event().wait()
+                finally:
+                    cancelled.set()
+            return answer
+
+        latch = tenure.aio.LeaderLatch(coordinator)
+        answer = await asyncio.wait_for(latch.run("poller", work, "done"), 20)
+        assert cancelled.is_set()
+        assert tokens[0] < tokens[1]
+        assert not latch.is_leader
+        return answer
+
+    with FakeCoordinator() as coordinator:
+        assert asyncio.run(main(coordinator)) == "done"
+        assert coordinator.state("poller").status == "free"
+
+
+def test_a_function_looks_whether_it_leads_and_is_called_again() -> None:
+    with FakeCoordinator() as coordinator:
+        latch = tenure.LeaderLatch(coordinator)
+        tokens: list[int] = []
+
+        def work(answer: str) -> str:
+            tokens.append(tenure.assert_leader().token)
+            if len(tokens) == 1:
+                coordinator.lose("poller")
+                eventually(lambda: not latch.is_leader, 10, "it leads no more")
+            return answer
+
+        assert latch.run("poller", work, "done") == "done"
+        assert tokens[0] < tokens[1]
+        assert coordinator.state("poller").status == "free"
+
+
+def test_what_the_work_raises_reaches_the_caller_after_the_release() -> None:
+    async def breaks() -> None:
+        raise OSError("no route")
+
+    async def main(coordinator: tenure.Coordinator) -> None:
+        with pytest.raises(OSError, match="no route"):
+            await tenure.aio.LeaderLatch(coordinator).run("poller", breaks)
+
+    with tenure.local() as coordinator:
+        asyncio.run(main(coordinator))
+        assert coordinator.state("poller").status == "free"
+        with pytest.raises(ZeroDivisionError):
+            tenure.LeaderLatch(coordinator).run("poller", lambda: 1 // 0)
+        assert coordinator.state("poller").status == "free"
+
+
+def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_has_ended() -> None:
+    with tenure.local() as coordinator:
+        latch = tenure.LeaderLatch(coordinator)
+        states: list[str] = []
+
+        def work() -> str:
+            threading.Thread(target=latch.close).start()
+            eventually(lambda: not latch.is_leader, 10, "it is being closed")
+            states.append(coordinator.state("poller").status)
+            return "ignored"
+
+        assert latch.run("poller", work) is None
+        assert states == ["held"]
+        assert coordinator.state("poller").status == "free"
+
+
+def test_a_cancelled_run_ends_its_work_and_gives_the_name_back() -> None:
+    async def main(coordinator: tenure.Coordinator) -> list[str]:
+        story: list[str] = []
+        begun = asyncio.Event()
+
+        async def work() -> None:
+            begun.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0)
+                story.append((await coordinator.aio.state("poller")).status)
+
+        running = asyncio.create_task(tenure.aio.LeaderLatch(coordinator).run("poller", work))
+        await begun.wait()
+        running.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await running
+        return [*story, (await coordinator.aio.state("poller")).status]
+
+    with tenure.local() as coordinator:
+        assert asyncio.run(main(coordinator)) == ["held", "free"]
+
+
+def test_work_of_the_wrong_kind_is_refused_before_anything_begins() -> None:
+    async def coroutine() -> None: ...
+
+    with tenure.local() as coordinator:
+        with pytest.raises(tenure.UsageError):
+            tenure.LeaderLatch(coordinator).run("poller", coroutine)
+
+        async def main() -> None:
+            def function() -> None: ...
+
+            with pytest.raises(tenure.UsageError):
+                await tenure.aio.LeaderLatch(coordinator).run("poller", function)  # type: ignore[arg-type]
+
+        asyncio.run(main())
+        assert coordinator.state("poller").status == "free"
+
+
+def test_work_begins_although_on_elected_raised() -> None:
+    def breaks(lease: Any) -> None:
+        raise OSError("no pager")
+
+    async def work() -> str:
+        return "done"
+
+    async def main(coordinator: tenure.Coordinator) -> str | None:
+        return await asyncio.wait_for(tenure.aio.LeaderLatch(coordinator, on_elected=breaks).run("poller", work), 10)
+
+    with tenure.local() as coordinator:
+        assert asyncio.run(main(coordinator)) == "done"
+        latch = tenure.LeaderLatch(coordinator, on_elected=breaks)
+        closer = threading.Timer(10, latch.close)
+        closer.start()
+        assert latch.run("poller", lambda: "done") == "done"
+        closer.cancel()
+
+
+def test_no_work_begins_under_a_lease_that_was_lost_during_on_elected() -> None:
+    def tokens_seen(coordinator: FakeCoordinator) -> tuple[list[int], Any]:
+        lost: list[int] = []
+
+        def lose_the_first(lease: Any) -> None:
+            if not lost:
+                lost.append(lease.token)
+                coordinator.lose("poller")
+                assert lease.lost.wait(10)
+
+        return lost, lose_the_first
+
+    async def main(coordinator: FakeCoordinator) -> None:
+        tokens: list[int] = []
+        lost, lose_the_first = tokens_seen(coordinator)
+
+        async def work() -> None:
+            tokens.append(tenure.assert_leader().token)
+
+        async def elected(lease: Any) -> None:
+            await asyncio.to_thread(lose_the_first, lease.for_threads())
+
+        await tenure.aio.LeaderLatch(coordinator, on_elected=elected).run("poller", work)
+        assert len(tokens) == 1
+        assert tokens > lost
+
+    with FakeCoordinator() as coordinator:
+        asyncio.run(main(coordinator))
+        tokens: list[int] = []
+        lost, lose_the_first = tokens_seen(coordinator)
+        tenure.LeaderLatch(coordinator, on_elected=lose_the_first).run(
+            "poller", lambda: tokens.append(tenure.current_lease().token)  # type: ignore[union-attr]
+        )
+        assert len(tokens) == 1
+        assert tokens > lost
+
+
+def test_work_runs_once_after_a_start_that_failed() -> None:
+    broken = [OSError("no node id yet")]
+
+    def node_id() -> str:
+        if broken:
+            raise broken.pop()
+        return "web-1"
+
+    with tenure.local() as coordinator:
+        ran: list[str] = []
+        latch = tenure.LeaderLatch(coordinator, tenure.ElectionOptions(node_id=node_id))
+        with pytest.raises(OSError, match="no node id yet"):
+            latch.run("poller", ran.append, "first")
+        latch.run("poller", ran.append, "second")
+        assert ran == ["second"]
+
+
+def test_the_name_stays_taken_while_cancelled_work_cleans_up_however_often_the_latch_is_cancelled() -> None:
+    """As at the end of ``asyncio.run``, which cancels every task, also one that is just ending."""
+    states: list[str] = []
+
+    async def main(coordinator: tenure.Coordinator) -> None:
+        begun, cleaning = asyncio.Event(), asyncio.Event()
+
+        async def work() -> None:
+            begun.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cleaning.set()
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    for _ in range(50):
+                        states.append((await coordinator.aio.state("poller")).status)
+
+        running = asyncio.create_task(tenure.aio.LeaderLatch(coordinator).run("poller", work))
+        await begun.wait()
+        running.cancel()
+        await cleaning.wait()
+
+    with tenure.local() as coordinator:
+        asyncio.run(main(coordinator))
+        assert states == ["held"] * 50
+        assert coordinator.state("poller").status == "free"
+
+
+def test_a_latch_that_gets_no_thread_for_its_work_does_not_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(job: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(background().latches, "submit", refuse)
+    with tenure.local() as coordinator:
+        latch = tenure.LeaderLatch(coordinator)
+        closer = threading.Timer(10, latch.close)
+        closer.start()
+        with pytest.raises(RuntimeError, match="new thread"):
+            latch.run("poller", lambda: None)
+        closer.cancel()
+        assert coordinator.state("poller").status == "free"

@@ -1,0 +1,137 @@
+"""What each end of a run means, without a coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from tenure.core.values import Outcome
+from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
+from tenure.electors.run import Run
+from tests.electors.fake_coordinator import FakeLost, lost_run
+
+pytestmark = pytest.mark.fast
+
+
+@dataclass
+class Stub:
+    name: str = "job"
+    node_id: str = "me"
+    token: int = 7
+    slot: int = 0
+    lost: FakeLost = field(default_factory=FakeLost)
+    warnings: int = 0
+
+    def lose(self, lost: bool = True) -> None:
+        if lost:
+            self.lost.set()
+
+
+def begun(lease: Stub | None = None) -> Run[Any]:
+    run: Run[Any] = Run("job")
+    granted: Any = lease or Stub()
+    run.granted(granted)
+    assert run.may_begin()
+    return run
+
+
+@pytest.mark.shows("rule 1")
+def test_an_action_begins_once_and_only_after_the_grant() -> None:
+    run: Run[int] = Run("job")
+    assert not run.may_begin()
+    lease: Any = Stub()
+    run.granted(lease)
+    assert run.may_begin()
+    assert not run.may_begin()
+
+
+@pytest.mark.shows("rule 3")
+def test_a_failure_is_the_actions_own_exception() -> None:
+    run, error = begun(), ValueError("mine")
+    run.failed(error)
+    assert run.outcome() is Outcome.FAILED
+    assert run.result() == ActionFailed(error, 7)
+    with pytest.raises(ValueError, match="mine") as caught:
+        run.value()
+    assert caught.value is error
+    # Tests that interrupt single instructions can leave an exception behind that Python takes for one being handled.
+    assert caught.value.__context__ is sys.exc_info()[1]
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(), GeneratorExit(), asyncio.CancelledError()])
+@pytest.mark.shows("rule 5")
+def test_what_is_no_exception_never_becomes_a_result(error: BaseException) -> None:
+    for lost in (False, True):
+        lease = Stub()
+        run = begun(lease)
+        run.failed(error)
+        lease.lose(lost)
+        assert run.outcome() is (Outcome.LOST if lost else Outcome.CANCELLED)
+        for ending in (run.result, run.value):
+            with pytest.raises(type(error)) as caught:
+                ending()
+            assert caught.value is error
+
+
+@pytest.mark.shows("rule 5")
+def test_the_callers_cancellation_wins_over_every_ending() -> None:
+    mine = ValueError("mine")
+    endings: list[Callable[[Run[Any]], None]] = [
+        lambda run: run.completed(1),
+        lambda run: run.failed(mine),
+        lambda run: None,
+    ]
+    for lost in (False, True):
+        for ending in endings:
+            lease = Stub()
+            run, cancelled = begun(lease), asyncio.CancelledError()
+            ending(run)
+            run.gave_up(cancelled)
+            run.gave_up(asyncio.CancelledError())
+            lease.lose(lost)
+            with pytest.raises(asyncio.CancelledError) as caught:
+                run.result()
+            assert caught.value is cancelled
+            assert caught.value.__cause__ is (mine if run.error else None)
+
+
+@pytest.mark.shows("rule 7")
+def test_a_lease_that_is_lost_after_the_work_ended_was_not_lost() -> None:
+    lease = Stub()
+    run = begun(lease)
+    run.completed(1)
+    assert run.outcome() is Outcome.COMPLETED
+    lease.lose()
+    assert run.outcome() is Outcome.COMPLETED
+    assert run.result() == Elected(1, "me", 7)
+
+
+def test_results_are_made_for_match() -> None:
+    endings: list[RunResult[int]] = [
+        Elected(1, "me", 7),
+        Skipped("held", "you"),
+        ActionFailed(ValueError(), 7),
+        lost_run(2, None, 7),
+    ]
+    seen: list[tuple[object, ...]] = []
+    for result in endings:
+        match result:
+            case Elected(value, node_id, token):
+                seen.append((value, node_id, token))
+            case Skipped(reason, holder):
+                seen.append((reason, holder))
+            case ActionFailed(cause, token):
+                seen.append((type(cause), token))
+            case LeaseLost(late, why, token):
+                seen.append((late, why, token))
+    assert seen == [(1, "me", 7), ("held", "you"), (ValueError, 7), (2, None, 7)]
+
+
+def test_results_cannot_be_changed() -> None:
+    with pytest.raises(AttributeError):
+        Elected(1, "me", 7).value = 2  # type: ignore[misc]

@@ -1,0 +1,425 @@
+"""``Supervisor`` and ``Limit``, blocking and asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.recipes import Limit, Supervisor, supervisor
+from tenure.recipes.supervisor import share_of
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+QUICK: dict[str, Any] = {"refresh": 0.02, "pause": 0.01}
+
+
+@pytest.fixture
+def coordinator() -> Iterator[tenure.Coordinator]:
+    with tenure.local() as coordinator:
+        yield coordinator
+
+
+@pytest.fixture
+def fake() -> Iterator[FakeCoordinator]:
+    with FakeCoordinator() as coordinator:
+        yield coordinator
+
+
+class Service:
+    """Counts who serves which key, and two at once."""
+
+    def __init__(self) -> None:
+        self.now: Counter[str] = Counter()
+        self.served: Counter[tuple[str, str]] = Counter()
+        self.overlaps = 0
+        self._guard = threading.Lock()
+
+    def of(self, process: str) -> Any:
+        def serve(key: str) -> None:
+            with self._guard:
+                self.now[key] += 1
+                self.overlaps += self.now[key] > 1
+                self.served[process, key] += 1
+            threading.Event().wait(0.002)
+            with self._guard:
+                self.now[key] -= 1
+
+        return serve
+
+    def keys_of(self, process: str) -> set[str]:
+        """Those that the process serves from now on."""
+        self.served.clear()
+        eventually(lambda: sum(self.served.values()) > 200, 20.0, "keys are served")
+        return {key for who, key in self.served if who == process}
+
+
+def test_keys_are_shared_and_follow_the_processes_and_the_list(coordinator: tenure.Coordinator) -> None:
+    service, wanted = Service(), {f"tenant-{number}" for number in range(8)}
+    first = Supervisor(coordinator, lambda: wanted, service.of("first"), spread=True, **QUICK)
+    second = Supervisor(coordinator, lambda: wanted, service.of("second"), spread=True, **QUICK)
+    with first:
+        eventually(lambda: service.keys_of("first") == wanted, 20.0, "one process serves all")
+        with second:
+            eventually(lambda: len(service.keys_of("second")) == 4, 20.0, "each serves half of them")
+            wanted.discard("tenant-0")
+            wanted.add("tenant-new")
+            eventually(lambda: service.keys_of("first") | service.keys_of("second") == wanted, 20.0, "the list has changed")
+        eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first has all again")
+    assert service.overlaps == 0
+    assert all(coordinator.state(f"supervisor/{key}").status == "free" for key in wanted)
+
+
+def test_a_failure_touches_no_other_key_and_is_tried_again(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    calls: Counter[str] = Counter()
+
+    def serve(key: str) -> None:
+        calls[key] += 1
+        if key == "broken":
+            raise OSError("no such tenant")
+
+    with Supervisor(coordinator, lambda: ["broken", "good"], serve, **QUICK):
+        eventually(lambda: min(calls["broken"], calls["good"]) > 3, 20.0, "both are called again")
+    assert "supervisor.work_raised name=supervisor/broken" in caplog.text
+
+
+def test_a_key_that_goes_is_not_called_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its pause ends early, and its latch closes a moment later."""
+    begin_close = tenure.LeaderLatch._begin_close
+    monkeypatch.setattr(tenure.LeaderLatch, "_begin_close", lambda latch: threading.Timer(0.05, begin_close, (latch,)).start())
+    calls: list[str] = []
+    with Supervisor(coordinator, lambda: ["job"], calls.append, refresh=0.02, pause=60.0):
+        eventually(lambda: calls, 20.0, "it is called")
+    assert calls == ["job"]
+
+
+def test_tasks_by_a_record_are_cancelled_when_their_key_goes(coordinator: tenure.Coordinator) -> None:
+    running: set[str] = set()
+
+    async def serve(key: str) -> None:
+        running.add(key)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.discard(key)
+
+    async def until(keys: set[str]) -> None:
+        await asyncio.to_thread(eventually, lambda: running == keys, 20.0, "these tasks run")
+
+    async def main() -> None:
+        records = coordinator.aio.records
+        await records.put("tenants", json.dumps(["acme", "globex"]).encode())
+        supervisor = tenure.aio.Supervisor(coordinator, "tenants", serve, **QUICK)
+        task = asyncio.create_task(supervisor.run())
+        await until({"acme", "globex"})
+        await records.put("tenants", json.dumps(["globex", "initech"]).encode())
+        await until({"globex", "initech"})
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert not running
+
+    asyncio.run(main())
+
+
+def test_shares_are_even_complete_and_stable() -> None:
+    keys = [f"key-{number}" for number in range(300)]
+    processes = [f"web-{number}:1" for number in range(10)]
+    before = {process: share_of(process, processes, keys) for process in processes}
+    assert sorted(key for share in before.values() for key in share) == sorted(keys)
+    assert {len(share) for share in before.values()} == {30}
+    after = {process: share_of(process, processes[1:], keys) for process in processes[1:]}
+    moved = sum(len(after[process] - before[process]) for process in after) - len(before[processes[0]])
+    assert moved < len(keys) / 5
+    assert share_of("web-0:1", [], keys) == set()
+
+
+def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator) -> None:
+    inside, most = Counter[str](), Counter[str]()
+    guard = threading.Lock()
+
+    def enter(kind: str) -> None:
+        with guard:
+            inside[kind] += 1
+            most[kind] = max(most[kind], inside[kind])
+
+    def leave(kind: str) -> None:
+        with guard:
+            inside[kind] -= 1
+
+    @Limit(coordinator, "api/threads", 2)
+    def call() -> None:
+        enter("threads")
+        eventually(lambda: most["threads"] >= 2, 20.0, "a second one gets in")
+        threading.Event().wait(0.01)
+        leave("threads")
+
+    threads = [threading.Thread(target=call) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+    limit = tenure.aio.Limit(coordinator, "api/tasks", 3)
+
+    async def task() -> None:
+        async with limit:
+            enter("tasks")
+            await asyncio.to_thread(eventually, lambda: most["tasks"] >= 3, 20.0, "three get in")
+            for _ in range(20):
+                await asyncio.sleep(0)
+            leave("tasks")
+
+    async def main() -> None:
+        await asyncio.gather(*(task() for _ in range(12)))
+
+    asyncio.run(main())
+    assert most == {"threads": 2, "tasks": 3}
+
+
+def test_who_finds_no_place_in_time_is_refused(coordinator: tenure.Coordinator) -> None:
+    limit = Limit(coordinator, "api", 1, wait_time=0)
+    with limit, pytest.raises(tenure.NotLeaderError), limit:
+        pass
+    with limit as lease:
+        assert lease.slot == 0
+
+
+def test_a_key_is_served_again_after_its_work_was_cancelled_from_inside(coordinator: tenure.Coordinator) -> None:
+    served: list[str] = []
+
+    async def main() -> None:
+        async def work(key: str) -> None:
+            served.append(key)
+            if len(served) == 1:
+                broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                broken.cancel()
+                await broken
+            running.cancel()
+
+        running = asyncio.create_task(tenure.aio.Supervisor(coordinator, lambda: ["acme"], work, **QUICK).run())
+        await asyncio.wait({running}, timeout=10)
+
+    asyncio.run(main())
+    assert served == ["acme", "acme"]
+
+
+def test_a_limit_for_threads_refuses_a_coroutine_function(coordinator: tenure.Coordinator) -> None:
+    async def charge() -> None: ...
+
+    with pytest.raises(tenure.UsageError, match="coroutine function"):
+        Limit(coordinator, "api/stripe", 1)(charge)
+
+
+def test_a_system_without_threads_for_a_moment_ends_no_supervisor(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    start, failures = supervisor._Thread.start, ["acme"]
+
+    def start_later(thread: threading.Thread) -> None:
+        if failures:
+            failures.pop()
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(supervisor._Thread, "start", start_later)
+    served = threading.Event()
+    with Supervisor(coordinator, lambda: ["acme"], lambda key: served.set(), **QUICK):
+        assert served.wait(10)
+
+
+def test_a_place_is_given_back_by_another_thread_or_task_than_took_it(coordinator: tenure.Coordinator) -> None:
+    """FastAPI does so with a dependency that yields inside ``with limit``."""
+    limit = Limit(coordinator, "api/stripe", 1, wait_time=0)
+    for _ in range(2):
+        with ThreadPoolExecutor(1) as entering:
+            entering.submit(limit.__enter__).result()
+        limit.__exit__(None, None, None)
+
+    async def main() -> None:
+        places = tenure.aio.Limit(coordinator, "api/stripe", 1, wait_time=0)
+        for _ in range(2):
+            await asyncio.create_task(places.__aenter__())
+            await places.__aexit__(None, None, None)
+
+    asyncio.run(main())
+    assert coordinator.state("api/stripe").status == "free"
+
+
+def test_shares_differ_by_one_key_at_most() -> None:
+    processes = [str(slot) for slot in range(5)]
+    for count in range(23):
+        sizes = [len(share_of(process, processes, map(str, range(count)))) for process in processes]
+        assert sum(sizes) == count
+        assert max(sizes) - min(sizes) <= 1
+
+
+@pytest.mark.shows("I1")
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(fake: FakeCoordinator, cleanup_fails: bool) -> None:
+    held: list[bool] = []
+
+    async def main() -> None:
+        async def work(key: str) -> None:
+            lease = tenure.current_lease()
+            held.append(lease is not None and not lease.lost.is_set())
+            if len(held) > 1:
+                running.cancel()
+                raise asyncio.CancelledError
+            try:
+                await asyncio.to_thread(fake.lose, "supervisor/acme")
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                if cleanup_fails:
+                    raise OSError("the rollback failed") from None
+
+        running = asyncio.create_task(tenure.aio.Supervisor(fake, lambda: ["acme"], work, **QUICK).run())
+        await asyncio.wait({running}, timeout=10)
+
+    asyncio.run(main())
+    assert held == [True, True]
+
+
+def test_a_cancelled_supervisor_waits_for_the_cleanup_of_a_removed_key(coordinator: tenure.Coordinator) -> None:
+    wanted = ["acme"]
+
+    async def main() -> None:
+        cleaning, clean = asyncio.Event(), asyncio.Event()
+
+        async def work(key: str) -> None:
+            wanted.clear()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cleaning.set()
+                await clean.wait()
+
+        running = asyncio.create_task(tenure.aio.Supervisor(coordinator, lambda: wanted, work, **QUICK).run())
+        await cleaning.wait()
+        running.cancel()
+        early, _ = await asyncio.wait({running}, timeout=0.05)
+        clean.set()
+        await asyncio.wait({running})
+        assert not early
+
+    asyncio.run(main())
+
+
+def test_work_can_close_its_supervisor(coordinator: tenure.Coordinator) -> None:
+    returned = threading.Event()
+
+    def work(key: str) -> None:
+        loops.close()
+        returned.set()
+
+    loops = Supervisor(coordinator, lambda: ["acme"], work, **QUICK)
+    loops.start()
+    assert returned.wait(10)
+    loops.close()
+
+
+def test_a_process_that_never_knew_the_keys_gets_no_share(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    def unknown() -> list[str]:
+        raise OSError("no database")
+
+    served: set[str] = set()
+    with Supervisor(coordinator, unknown, served.add, spread=True, **QUICK):
+        eventually(lambda: "no database" in caplog.text, 10.0, "the first process has tried")
+        with Supervisor(coordinator, lambda: ["a", "b"], served.add, spread=True, **QUICK):
+            eventually(lambda: served == {"a", "b"}, 10.0, "the second serves all")
+
+
+def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.Coordinator) -> None:
+    lists = [["a", "b"]]
+    first: set[str] = set()
+    second: set[str] = set()
+    with Supervisor(coordinator, lambda: ["a", "b"], first.add, spread=True, **QUICK) as leaving:
+        eventually(lambda: first, 10.0, "the first process serves")
+        with Supervisor(coordinator, lists.pop, second.add, spread=True, **QUICK):
+            eventually(lambda: second, 10.0, "the second has its share")
+            leaving.close()
+            eventually(lambda: second == {"a", "b"}, 10.0, "the second serves all")
+
+
+@pytest.mark.parametrize("wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}])
+def test_a_bad_argument_is_refused_at_once(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
+    given: dict[str, Any] = {"keys": list, "work": print, **wrong}
+    with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
+        Supervisor(coordinator, **given)
+
+
+def test_times_may_be_timedeltas(coordinator: tenure.Coordinator) -> None:
+    calls: list[str] = []
+    moment = timedelta(milliseconds=10)
+    with Supervisor(coordinator, lambda: ["acme"], calls.append, refresh=moment, pause=moment):
+        eventually(lambda: len(calls) > 2, 10.0, "it is called again")
+
+
+def test_one_text_is_not_served_letter_by_letter(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    calls: list[str] = []
+    with Supervisor(coordinator, lambda: "acme", calls.append, **QUICK):
+        eventually(lambda: calls or "a list of keys" in caplog.text, 10.0, "the keys were read")
+    assert not calls
+
+
+def test_supervisors_end_with_their_coordinator() -> None:
+    served = threading.Event()
+    with tenure.local() as coordinator:
+        loops = Supervisor(coordinator, lambda: ["acme"], lambda key: served.set(), name="orphan", spread=True, **QUICK)
+        loops.start()
+        assert served.wait(10)
+    try:
+        eventually(lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "its threads end")
+    finally:
+        loops.close()
+
+    async def work(key: str) -> None: ...
+
+    asyncio.run(asyncio.wait_for(tenure.aio.Supervisor(coordinator, lambda: ["acme"], work, spread=True).run(), 10))
+
+
+def test_tasks_and_threads_share_keys_also_after_a_lost_membership(fake: FakeCoordinator) -> None:
+    running: set[str] = set()
+
+    async def work(key: str) -> None:
+        running.add(key)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.discard(key)
+
+    def members() -> set[int]:
+        return {each.token for each in fake.group_state("supervisor:processes").leaders}
+
+    def another_comes_and_goes() -> None:
+        eventually(lambda: len(running) == 2, 10.0, "tasks serve all keys")
+        with Supervisor(fake, lambda: ["a", "b"], len, spread=True, **QUICK):
+            eventually(lambda: len(running) == 1, 10.0, "one key moves")
+            before = members()
+            fake.lose("supervisor:processes")
+            eventually(lambda: len(members() - before) == 2 and len(running) == 1, 10.0, "both take part again")
+        eventually(lambda: len(running) == 2, 10.0, "the key comes back")
+
+    async def main() -> None:
+        task = asyncio.create_task(tenure.aio.Supervisor(fake, lambda: ["a", "b"], work, spread=True, **QUICK).run())
+        await asyncio.to_thread(another_comes_and_goes)
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(main())
+    eventually(lambda: not members(), 10.0, "nobody counts any more")
+
+
+def test_a_limit_for_tasks_refuses_a_plain_function(coordinator: tenure.Coordinator) -> None:
+    def charge() -> Any: ...
+
+    with pytest.raises(tenure.UsageError, match="not a coroutine function"):
+        tenure.aio.Limit(coordinator, "api/stripe", 1)(charge)

@@ -1,0 +1,110 @@
+"""The pytest plugin in other projects: what it imports, how to switch it off, and what a failure shows."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.house import ROOT
+from tests.testing.support_plugin import run_pytest
+
+UNUSED = """
+import sys
+
+def test_nothing_of_it_is_imported(request):
+    assert request.config.pluginmanager.has_plugin("tenure")
+    assert not {"tenure", "cluster", "pysyncobj"} & set(sys.modules)
+"""
+LOGGING = """
+import logging
+import threading
+
+class Slow(logging.Handler):
+    def emit(self, record):
+        threading.Event().wait(0.1)
+
+def test_it(tenure_local, caplog):
+    caplog.set_level(logging.INFO)
+    logging.getLogger().handlers.insert(0, Slow())
+    for _ in range(3):
+        tenure_local.acquire("job").release()
+
+def test_the_next_one_hears_nothing_of_it(caplog):
+    from tenure.cluster.platform import logs
+    logs.flush()
+    assert not caplog.records
+"""
+TASKS = """
+import asyncio
+
+import pytest
+import tenure
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_time_moves_for_tasks(tenure_fake):
+    held = await tenure_fake.aio.acquire("job", lease_time=30)
+    waits = asyncio.create_task(tenure_fake.aio.acquire("job", wait_time=60))
+    await asyncio.sleep(0)
+    tenure_fake.clock.advance(31)
+    assert (await waits).token > held.token
+
+
+async def test_a_real_group_serves_tasks(tenure_group, tenure_coordinator, request):
+    elector = tenure.aio.LeaderElector(tenure_coordinator)
+    assert await elector.run_if_leader(request.node.name, asyncio.sleep, 0, "led") == "led"
+    tenure_group.leader().kill()
+    assert await elector.run_if_leader(request.node.name, asyncio.sleep, 0, "led again") == "led again"
+"""
+USED = "def test_it(tenure_local):\n    pass\n"
+FAILING = """
+def test_it(tenure_group, tenure_coordinator):
+    assert tenure_coordinator.status().has_quorum
+    tenure_group.nodes[0].kill()
+    assert "this" == "fails"
+
+def test_without():
+    assert "this" == "too"
+"""
+
+
+def test_a_project_that_uses_no_fixture_imports_nothing(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, {"test_unused.py": UNUSED})
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_what_a_fixture_has_to_log_is_logged_in_its_test(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, {"test_logging.py": LOGGING})
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_the_fixtures_work_beside_pytest_asyncio_and_in_each_worker_of_pytest_xdist(tmp_path: Path) -> None:
+    pytest.importorskip("pytest_asyncio")
+    files = {"test_tasks_1.py": TASKS, "test_tasks_2.py": TASKS}
+    options = ["-n", "2", "--dist", "loadfile", "-p", "asyncio", "-o", "asyncio_default_fixture_loop_scope=function"]
+    result = run_pytest(tmp_path, files, *options)
+    assert re.search(r"^4 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
+
+
+def test_it_is_switched_off_by_its_name(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, {"test_used.py": USED}, "-p", "no:tenure")
+    assert "fixture 'tenure_local' not found" in result.stdout
+
+
+def test_a_failure_shows_the_logs_of_the_raft_group_and_nothing_is_left_running(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, {"test_failing.py": FAILING})
+    assert result.stdout.count("Raft group") == 1, result.stdout + result.stderr
+    assert "(ended)" in result.stdout
+    assert "epoch.open" in result.stdout
+    assert not subprocess.run(["pgrep", "-f", str(tmp_path)], capture_output=True, text=True, check=False).stdout
+
+
+def test_tenure_testing_needs_no_pytest() -> None:
+    program = "import sys; sys.modules['pytest'] = None; import tenure.testing; print(sorted(tenure.testing.__all__))"
+    result = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert "ManualClock" in result.stdout
