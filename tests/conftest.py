@@ -27,7 +27,7 @@ if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--shows", metavar="CODE", help="run only the tests with this code of docs/scenarios.md, such as A4 or I8"
+        "--shows", metavar="CODE", help="run only the tests with this code of tests/scenarios.md, such as A4 or I8"
     )
 
 

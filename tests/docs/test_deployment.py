@@ -222,7 +222,7 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
 
 
 def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends_a_mail(secrets: Path, tmp_path: Path) -> None:
-    """The lines of docs/cron.md, in the environment that cron gives them."""
+    """The lines of docs/once.md, in the environment that cron gives them."""
     program, job = tmp_path / "program", tmp_path / "job"
     program.write_text(f'#!/bin/sh\nPYTHONPATH={environ()["PYTHONPATH"]} exec {sys.executable} -m cluster "$@"\n')
     job.write_text(f"#!/bin/sh\necho done; echo $TENURE_NAME >> {tmp_path}/ran\n")
@@ -230,8 +230,8 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
         path.chmod(0o755)
     (tmp_path / "etc").mkdir()
     shutil.copy(secrets, tmp_path / "client.secrets")
-    crontab = typed("docs/cron.md", "30 4 *") + "\n" + typed("docs/cron.md", "30 4,5 *")
-    page = "\n\n".join([typed("docs/cron.md", "install"), crontab, typed("docs/cron.md", "--history")])
+    crontab = typed("docs/once.md", "30 4 *") + "\n" + typed("docs/once.md", "30 4,5 *")
+    page = "\n\n".join([typed("docs/once.md", "install"), crontab, typed("docs/once.md", "--history")])
     here = {
         PROGRAM: program,
         "/etc/tenure": tmp_path / "etc",
@@ -268,7 +268,7 @@ def test_the_job_calls_its_dead_mans_switch_and_does_not_fail_with_it(tmp_path: 
     needs("curl")
     with socket.create_server(("127.0.0.1", 0)) as service, Reader(tmp_path, no_proxy="*") as reader:
         service.settimeout(30)
-        job = reader.start(typed("docs/cron.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}"))
+        job = reader.start(typed("docs/once.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}"))
         with service.accept()[0] as call:
             assert call.recv(1000).startswith(b"GET /YOUR-ID ")
         assert job.process.wait(30) == 0

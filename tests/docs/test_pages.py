@@ -45,8 +45,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         ],
         "lease-history": [rf"{worker} \d{{4}}-.* released completed" for worker in ("web-2", "web-1")],
         "metrics": ["1 1", "1 True"],
-    },
-    "history": {
+        "opentelemetry": ["report written"],
         "history": [
             "completed by a error: None",
             "completed by b error: None",
@@ -64,6 +63,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "handover": ["held here: lost - free: False", "the same token: True"],
         "shared": ["two readers: True True", "a writer beside them: None", "a reader beside the writer: None"],
     },
+    "once": {"gate": ["ALTER TABLE orders ADD COLUMN paid_at", "ready"], "marker": ["Migrated", "AlreadyApplied"]},
     "schedules": {
         "every": ["report of a time in UTC led: report"],
         "asyncio": ["indexed"],

@@ -1,4 +1,4 @@
-"""The application of docs/prefork.md runs under gunicorn; only its paths and its port are moved."""
+"""The application of docs/deployment.md runs under gunicorn; only its paths and its port are moved."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.docs.markdown import examples, typed
 from tests.support import eventually
 from tests.support_cluster import free_ports
 
-FILE = "docs/prefork.md"
+FILE = "docs/deployment.md"
 
 
 @pytest.mark.parametrize("preload", [False, True])
@@ -36,7 +36,7 @@ def test_the_application_runs_its_job_under_rising_tokens(
     options = [*(["--preload"] if preload else []), "--bind", f"unix:{directory}/http.sock"]
     with log.open("wb") as output:
         server = subprocess.Popen(
-            [sys.executable, "-m", *typed("docs/prefork.md", "gunicorn").split(), *options],
+            [sys.executable, "-m", *typed("docs/deployment.md", "gunicorn").split(), *options],
             cwd=directory,
             env=environ({"HOME": str(directory)}),
             stdout=output,

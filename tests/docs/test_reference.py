@@ -56,7 +56,7 @@ def test_every_file_and_method_that_the_docs_name_exists() -> None:
         for node in nodes(name)
         if isinstance(node, ast.ClassDef)
     }
-    methods = re.findall(r"`([A-Z]\w+)\.(\w+)`", read("docs/life-of-an-acquire.md"))
+    methods = re.findall(r"`([A-Z]\w+)\.(\w+)`", read("docs/architecture.md"))
     missing += [f"{owner}.{method}" for owner, method in methods if method not in classes.get(owner, ())]
     assert not missing
 

@@ -18,7 +18,7 @@ COMMANDS = re.compile(r"`pytest [^`]+`(?:, `pytest [^`]+`)*")
 
 
 def explained() -> set[str]:
-    codes = {cells[0] for cells in rows("docs/scenarios.md")}
+    codes = {cells[0] for cells in rows("tests/scenarios.md")}
     codes |= set(re.findall(r"^- \*\*(I\d+)\*\*", read("docs/architecture.md"), re.MULTILINE))
     hazards = " ".join(cells[0] for cells in rows("docs/raft.md", HAZARDS))
     rules = {f"rule {number}" for number in range(1, 9)}
@@ -46,7 +46,7 @@ def test_every_code_of_a_test_is_explained() -> None:
 
 
 def test_every_scenario_is_shown_by_tests() -> None:
-    table = rows("docs/scenarios.md")
+    table = rows("tests/scenarios.md")
     codes = [cells[0] for cells in table]
     assert len(codes) == len(set(codes)) > 60
     bare = [cells for cells in table if len(cells) != 3 or not cells[1] or not COMMANDS.fullmatch(cells[2])]
@@ -55,7 +55,7 @@ def test_every_scenario_is_shown_by_tests() -> None:
 
 @pytest.mark.slow
 def test_every_bug_that_was_found_has_the_command_that_shows_it() -> None:
-    table = rows("docs/bugs-found.md")
+    table = rows("tests/bugs-found.md")
     assert len(table) > 60
     bare = [cells for cells in table if len(cells) != 2 or not cells[0] or not COMMANDS.fullmatch(cells[1])]
     assert not bare

@@ -57,7 +57,7 @@ def test_metrics_are_counted_and_names_are_omitted() -> None:
 
 
 def test_the_program_of_the_page_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (program,) = examples("docs/integrations/opentelemetry.md").values()
+    program = examples("docs/events.md")["opentelemetry"]
     (tmp_path / "program.py").write_text(program)
     runpy.run_path(str(tmp_path / "program.py"), run_name="__main__")
     assert capsys.readouterr().out == "report written\n"
