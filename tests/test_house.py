@@ -35,6 +35,7 @@ BOUNDARIES = (
     "ext/cluster/_wire.pyx",
     "src/tenure/__init__.py",
     "src/tenure/core/backend.py",
+    "src/tenure/stores/store.py",
 )
 """Where a module's docstring says which side knows what."""
 
@@ -48,13 +49,14 @@ EVERYWHERE = ("cluster", "src", "ext", "tests", "bench", "setup.py")
 # is a directory. Everything else asks the Env for it, so that a simulation can run the same code.
 TESTING = "src/tenure/testing/"
 ENV = "src/tenure/core/runtime/env.py"
+PROVIDERS = "src/tenure/stores/providers/"
 HOMES: dict[str, tuple[str, ...]] = {
     "pysyncobj": ("cluster/raft/pysyncobj_engine.py",),
     "uvloop": (ENV,),
     "msgpack": ("cluster/protocol/codec.py",),
     "prometheus_client": ("src/tenure/observe/metrics.py", "src/tenure/web/application.py"),
     "cronsim": ("src/tenure/jobs/times.py",),
-    "time": (ENV, "src/tenure/cli/", TESTING),
+    "time": (ENV, PROVIDERS, "src/tenure/cli/", TESTING),
     "secrets": (),
     "uuid": (),
     "socket": (ENV, "cluster/platform/env.py", "cluster/platform/sockets.py", "cluster/platform/processes.py", "src/tenure/cli/", TESTING),
@@ -69,9 +71,12 @@ HOMES: dict[str, tuple[str, ...]] = {
     "signal": ("src/tenure/_serve.py", "src/tenure/cli/", TESTING),
     "multiprocessing": (),
     "datetime": ("src/tenure/", "cluster/client/"),
-    "os": ("src/tenure/core/runtime/", "cluster/platform/", "src/tenure/cli/", TESTING, "src/tenure/integrations/"),
+    "os": (
+        "src/tenure/core/runtime/", "src/tenure/_connect.py", PROVIDERS, "cluster/platform/", "src/tenure/cli/", TESTING,
+        "src/tenure/integrations/",
+    ),
     "pathlib": ("src/tenure/cli/", TESTING),
-    "urllib": (),
+    "urllib": ("src/tenure/stores/",),
     "http": (),
 }
 OPENERS = (

@@ -59,8 +59,9 @@ from tenure.core.values import (
 T = TypeVar("T")
 
 PROMISES: Final = Promises(
-    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True, raft_group=True
-)
+    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True, raft_group=True,
+    loss="noticed", wakes="push",
+)  # fmt: skip
 
 
 class _RaftLeases(HeldLeases, LinkListener):

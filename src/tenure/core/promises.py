@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,12 @@ class Promises:
         watches: ``watch``, ``records.watch`` and ``lease_history`` work.
         candidates: strategic election works.
         raft_group: ``status``, ``members`` and ``transfer_leadership`` work.
+        loss: whether tenure notices that the store lost data, as in a failover or a restore. Only then can it wait for forgotten holders.
+        records: ``"may_go_back"`` if a failover or a restart can undo a write that was confirmed. Then a finished job may run again.
+        grace: seconds for which nothing is granted after a store lost data. An outage of this length ends all leases. 0: no such period.
+        wakes: how a waiting caller learns that a name is free.
+        fence_in_transaction: ``tenure.fencing.fence`` works.
+        warnings: the settings of the server that hurt, each with what to do.
     """
 
     store: str
@@ -33,3 +40,9 @@ class Promises:
     watches: bool = False
     candidates: bool = False
     raft_group: bool = False
+    loss: Literal["noticed", "unnoticed"] = "unnoticed"
+    records: Literal["durable", "may_go_back"] = "durable"
+    grace: float = 0.0
+    wakes: Literal["push", "poll"] = "poll"
+    fence_in_transaction: bool = False
+    warnings: tuple[str, ...] = ()

@@ -14,5 +14,6 @@ from tenure.testing._fake_coordinator import FakeCoordinator
 from tenure.testing._manual_clock import ManualClock
 from tenure.testing._node_group import NodeGroup
 from tenure.testing._node_process import NodeProcess
+from tenure.testing._store_contract import StoreContract
 
-__all__ = ["FakeCoordinator", "ManualClock", "NodeGroup", "NodeProcess", "eventually", "free_ports"]
+__all__ = ["FakeCoordinator", "ManualClock", "NodeGroup", "NodeProcess", "StoreContract", "eventually", "free_ports"]

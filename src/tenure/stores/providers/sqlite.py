@@ -1,0 +1,84 @@
+"""A SQLite file, for several processes of one machine: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
+
+It uses Python's own ``sqlite3``. The file must not lie on a network file system, where SQLite's locks are not reliable.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from typing import Any, Final
+from urllib.parse import unquote
+
+from tenure.core.errors import UsageError
+from tenure.core.promises import Promises
+from tenure.stores.connections import Connections
+from tenure.stores.store import Document, Seen, Store
+
+PAGE: Final = 500
+TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
+    namespace TEXT NOT NULL, key TEXT NOT NULL, version TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (namespace, key)
+);"""
+_ROW: Final = "namespace = :namespace AND key = :key"
+
+
+class SqliteStore(Store):
+    """See ``Store``."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        path = unquote(url.partition(":///")[2].partition("?")[0])
+        if path in ("", ":memory:"):
+            raise UsageError("the URL names no file", "give sqlite:///relative.db or sqlite:////absolute.db")
+        self._path = os.path.abspath(path)
+        self._connections = Connections(self._connect, sqlite3.Connection.close)
+
+    def _connect(self, timeout: float) -> sqlite3.Connection:
+        if not os.path.isdir(os.path.dirname(self._path)):
+            raise UsageError(f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes")
+        return sqlite3.connect(self._path, timeout=timeout, isolation_level=None, check_same_thread=False)
+
+    def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
+        with self._connections.lend(timeout) as connection:
+            connection.execute(f"PRAGMA busy_timeout = {round(timeout * 1000)}")
+            cursor = connection.execute(sql, {"namespace": self.namespace, **values})
+            return cursor.fetchall(), cursor.rowcount
+
+    def open(self, timeout: float) -> Promises:
+        # An application's own database keeps its journal mode.
+        if not self._run("SELECT 1 FROM sqlite_master LIMIT 1", timeout)[0]:
+            self._run("PRAGMA journal_mode = WAL", timeout)
+        self._run(TABLE, timeout)
+        return Promises("sqlite")
+
+    def setup(self) -> str:
+        return TABLE
+
+    def read(self, key: str, timeout: float) -> Seen:
+        rows, _ = self._run(f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE {_ROW}", timeout, key=key)
+        value, version = rows[0] if rows else (None, None)
+        return Seen(value, version, time.time())
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        if new is None:
+            sql = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = :old"
+        elif version is None:
+            sql = "INSERT OR IGNORE INTO tenure_documents VALUES (:namespace, :key, :id, :value)"
+        else:
+            sql = f"UPDATE tenure_documents SET version = :id, value = :value WHERE {_ROW} AND version = :old"
+        value, written = (None, None) if new is None else (new.value, new.id)
+        if self._run(sql, timeout, key=key, old=version, id=written, value=value)[1]:
+            return True, Seen(value, written, time.time())
+        return False, self.read(key, timeout)
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        rows, _ = self._run(
+            "SELECT key, CAST(value AS BLOB), version FROM tenure_documents"
+            f" WHERE namespace = :namespace AND key >= :prefix AND key < :prefix || '~' AND key > :after ORDER BY key LIMIT {PAGE}",
+            timeout, prefix=prefix, after=cursor or "",
+        )  # fmt: skip
+        return {key: Seen(value, version, None) for key, value, version in rows}, rows[-1][0] if len(rows) == PAGE else None
+
+    def close(self) -> None:
+        self._connections.close()
