@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from posixpath import normpath
@@ -21,12 +22,10 @@ from sphinx.application import Sphinx
 from sphinx.environment import BuildEnvironment
 from sphinx.transforms import SphinxTransform
 
-import tenure
-
 ROOT = Path(__file__).parent.parent
 GENERATED = ROOT / "docs" / "api"
 # Arguments that only tenure itself passes: you get such objects, and never make one.
-NOT_YOURS = re.compile(r"\((client|connector|blocking|call_off|iterable|value\)|\*args, \*\*kwargs)|plan: ")
+NOT_YOURS = re.compile(r"\((backends?|client|connector|blocking|call_off|iterable|value\)|\*args, \*\*kwargs)|plan: ")
 KINDS = {"class": inspect.isclass, "function": inspect.isfunction, "module": inspect.ismodule}
 
 project = "tenure"
@@ -72,22 +71,15 @@ def menu(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += "\n```{toctree}\n:hidden:\n:caption: " + "\n".join([title, "", *pages]) + "\n```\n"
 
 
+@cache
 def described() -> dict[str, tuple[str, list[str]]]:
-    """The generated pages: the title of each, and the public names that it describes."""
+    """The generated pages, one for each public module: its title, and the names that it describes."""
     pages: dict[str, tuple[str, list[str]]] = {}
-    module = ""
-    for line in (ROOT / "docs" / "reference.md").read_text().splitlines():
-        cells = line.strip("| ").split(" | ")
-        if heading := re.match(r"## (tenure[\w.]*)|\*\*([^*]+)\*\*", line):
-            module = heading[1] or module
-            title = heading[2] or module
-        elif len(cells) == 3 and cells[0].startswith("`"):
-            module = title = cells[0].strip("`")
-        found = re.findall(r"`(\w+)`", cells[len(cells) - 2]) if line.startswith("| `") else []
-        names = [f"{module}.{name}" for name in found]
+    for part in (ROOT / "docs" / "reference.md").read_text().split("\n## ")[1:]:
+        module, _, text = part.partition("\n")
+        names = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| (`.*?) \| ", text, re.MULTILINE)))
         if names:
-            page = re.sub(r"\W+", "-", title.lower())
-            pages.setdefault(page, (title, []))[1].extend(names)
+            pages[module.replace(".", "-")] = (module, [f"{module}.{name}" for name in names])
     return pages
 
 
@@ -114,7 +106,7 @@ class LinkedNames(SphinxTransform):
     default_priority = 500
 
     def apply(self, **kwargs: Any) -> None:
-        pages = described()
+        pages = dict(described())
         here = pages.pop(self.env.docname.rpartition("/")[2], ("", []))
         # If two have one name, that of this page counts, then that of ``tenure`` itself, which comes first in the reference.
         names = [name for _, found in [*reversed(pages.values()), here] for name in found]
@@ -137,13 +129,12 @@ class LinkedNames(SphinxTransform):
 def public_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: nodes.Element) -> nodes.Element | None:
     """Signatures name a class by the module that defines it; the site describes it by its public name."""
     module, _, name = str(node.get("reftarget", "")).rpartition(".")
-    if (
-        node.get("refdomain") != "py"
-        or name not in tenure.__all__
-        or module not in ("", getattr(getattr(tenure, name), "__module__", ""))
-    ):
+    if node.get("refdomain") != "py":
         return None
-    return env.domains["py"].resolve_xref(env, node["refdoc"], app.builder, "obj", f"tenure.{name}", node, text)
+    for title, names in described().values():
+        if f"{title}.{name}" in names and module in ("", getattr(getattr(import_module(title), name), "__module__", "")):
+            return env.domains["py"].resolve_xref(env, node["refdoc"], app.builder, "obj", f"{title}.{name}", node, text)
+    return None
 
 
 def shorten(

@@ -1,4 +1,4 @@
-"""The asyncio forms, under its plain name: ``tenure.aio.LeaderElector`` is ``tenure.electors.AsyncLeaderElector``.
+"""The asyncio forms, under their plain names: ``tenure.aio.LeaderElector`` is ``tenure.electors.AsyncLeaderElector``.
 
 >>> import asyncio, tenure
 >>> async def main() -> None:

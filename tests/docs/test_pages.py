@@ -40,7 +40,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "listeners": [
             "leads report slot 0",
             "failed: ZeroDivisionError division by zero",
-            "gave it back: failed",
+            "released it: failed",
             "left to others: held",
         ],
         "lease-history": [rf"{worker} \d{{4}}-.* released completed" for worker in ("web-2", "web-1")],
@@ -56,6 +56,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         ],
         "sink": ["{'acquired': 1, 'completed': 1}"],
     },
+    "guarantees": {"promises": ["ready: True", "local has watches: True", "closed: True"]},
     "locks": {
         "one": ["import held True", "released, not lost: True"],
         "asyncio": ["holding import"],

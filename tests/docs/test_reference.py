@@ -26,23 +26,20 @@ COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreacha
 
 
 def public_names() -> dict[str, list[str]]:
-    """Of ``tenure``, and of each of its public modules that has names of its own."""
+    """Of ``tenure``, and of each public module the names that ``tenure`` itself does not have."""
     modules = [importlib.import_module(f"tenure.{found.name}") for found in pkgutil.iter_modules(tenure.__path__) if found.name[0] != "_"]
     own = {
-        module.__name__: list(module.__all__)
+        module.__name__: [name for name in module.__all__ if getattr(module, name) is not getattr(tenure, name, None)]
         for module in modules
-        if any(getattr(module, name) is not getattr(tenure, name, None) for name in getattr(module, "__all__", ()))
+        if hasattr(module, "__all__")
     }
     return {"tenure": dir(tenure), **own}
 
 
 def test_the_reference_has_every_public_name_and_no_other() -> None:
-    found = {cells[0].strip("`"): cells[1] for cells in rows("docs/reference.md", "## Further modules")}
-    for module in ("tenure", "tenure.aio", "tenure.testing"):
-        found[module] = " ".join(cells[0] for cells in rows("docs/reference.md", f"## {module}\n"))
-    assert {module: sorted(re.findall(r"`(\w+)`", text)) for module, text in found.items()} == {
-        module: sorted(names) for module, names in public_names().items()
-    }
+    for module, names in public_names().items():
+        listed = re.findall(r"`(\w+)`", " ".join(cells[0] for cells in rows("docs/reference.md", f"## {module}\n")))
+        assert sorted(listed) == sorted(names), module
 
 
 def test_every_file_and_method_that_the_docs_name_exists() -> None:

@@ -13,9 +13,9 @@ from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime.env import boot_clock
-from tenure.core.values import WORKER_VERSION, LeaderGroupState, LeaderState
+from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
-from tenure.electors.options import ElectionOptions
+from tenure.electors.options import ElectionOptions, acquire_arguments
 from tenure.electors.run import Run
 from tenure.observe.listeners import ElectionListener, checked
 
@@ -73,15 +73,7 @@ class ElectorBase:
     def options(self, options: ElectionOptions) -> None:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
-        self._arguments = {
-            "lease_time": options.lease_time,
-            "wait_time": options.wait_time,
-            "max_leaders": options.max_leaders,
-            "min_lease_time": options.min_lease_time,
-            "auto_extend": options.auto_extend,
-            "free_early": options.free_early,
-            "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
-        }
+        self._arguments = acquire_arguments(options)
 
     def for_tenant(self: Self, tenant_id: str) -> Self:
         """Return the same elector for one tenant's names: ``name`` is stored as ``tenant:<tenant_id>:<name>``.

@@ -6,10 +6,11 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
+from tenure.core.values import WORKER_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +78,19 @@ class ElectionOptions:
                 lease_s,
                 _LEASE_ADVISED_S,
             )
+
+
+def acquire_arguments(options: ElectionOptions) -> dict[str, Any]:
+    """Return the arguments of ``acquire`` that are the same at every attempt."""
+    return {
+        "lease_time": options.lease_time,
+        "wait_time": options.wait_time,
+        "max_leaders": options.max_leaders,
+        "min_lease_time": options.min_lease_time,
+        "auto_extend": options.auto_extend,
+        "free_early": options.free_early,
+        "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
+    }
 
 
 def require_one_leader(options: ElectionOptions, what: str) -> None:
