@@ -51,7 +51,7 @@ autodoc_typehints = "signature"
 autodoc_member_order = "bysource"
 autodoc_default_options = {
     "members": True,
-    "inherited-members": "BaseException, Enum, Future, str, tuple, dict, Protocol",
+    "inherited-members": "BaseException, Enum, Future, int, str, tuple, dict, Protocol",
 }
 python_use_unqualified_type_names = True
 python_maximum_signature_line_length = 100
@@ -152,7 +152,10 @@ def keep_colons(app: Sphinx, what: str, name: str, value: object, options: objec
     """What is returned is described in sentences. Without this, Sphinx takes the text before a colon for a type."""
     if not lines and inspect.ismemberdescriptor(value) and isinstance(slots := value.__objclass__.__slots__, dict):
         lines.append(slots[value.__name__])
-    if what in ("property", "attribute"):
+    if what == "data" and lines[:1] == (type(value).__doc__ or "").splitlines()[:1]:
+        # A constant has only the docstring of its type.
+        lines.clear()
+    elif what in ("property", "attribute"):
         lines[:1] = [f": {line}" for line in lines[:1]]
     elif "Returns:" in lines:
         start = lines.index("Returns:") + 1

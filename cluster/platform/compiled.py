@@ -1,8 +1,10 @@
-"""Functions that exist twice: in Python, which is the reference, and in compiled code for the ordinary case."""
+"""Functions that exist twice: in Python, which is the reference, and in compiled code for the fast path."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+
+from tenure.core.runtime.switches import switch_is_on
 
 
 class Reference:
@@ -12,7 +14,12 @@ class Reference:
         self.functions = {owner: {name: vars(owner)[name] for name in names} for owner, names in functions.items()}
 
     def describes(self, whole: object) -> bool:
-        """Whether an object and its parts still have these functions. If a test has replaced one, the compiled form is wrong."""
+        """Whether an object and its parts still have these functions. If a test has replaced one, the compiled form is wrong.
+
+        With ``TENURE_FAST_PATH=0`` the answer is always no, so that a debugger can stop in these functions.
+        """
+        if not switch_is_on("TENURE_FAST_PATH", default=True):
+            return False
         types = {type(part) for part in (whole, *vars(whole).values())}.union(self.functions)
         return all(
             getattr(each, name) is function

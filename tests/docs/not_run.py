@@ -14,7 +14,7 @@ NOT_RUN = {
         "pip install '.[starlette]' ",
     ),
     ".ci/run runs it outside the tests": ("python -m cluster demo", "tox"),
-    "would run the tests inside a test; test_test_commands.py checks the paths": ("python -m pytest ",),
+    "would run the tests inside a test": ("python -m pytest ", "python -m tests.raft.sim "),
     "takes minutes: benchmarks, and fuzzing with sanitizers": (
         "python -m bench.peers",
         "python -m bench.kills ",

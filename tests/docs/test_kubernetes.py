@@ -13,6 +13,8 @@ from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs, the_one_of
 from tests.house import ROOT
 
+pytestmark = pytest.mark.long
+
 ETCD = "etcd --listen-client-urls http://127.0.0.1:7102 --advertise-client-urls http://127.0.0.1:7102 --listen-peer-urls http://127.0.0.1:7103"
 SERVER = """kube-apiserver --bind-address 127.0.0.1 --secure-port 7101 --etcd-servers http://127.0.0.1:7102 --cert-dir . \
     --advertise-address 192.0.2.1 --token-auth-file tokens --disable-admission-plugins ServiceAccount --watch-cache=false \

@@ -16,6 +16,8 @@ from tests.support_cluster import NodeGroup, free_ports
 redis = pytest.importorskip("redis", reason="needs the dependency group schedulers")
 pytest.importorskip("periodiq", reason="needs the dependency group schedulers")
 
+pytestmark = pytest.mark.long
+
 LINES = [*typed("docs/integrations/others.md", "tenure lock").splitlines(), typed("docs/integrations/celery.md", "tenure lock")]
 RQ = """
 import os, rq.cron

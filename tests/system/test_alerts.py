@@ -118,7 +118,7 @@ def prometheus(directory: Path, targets: list[str], rules: str = read(RULES)) ->
         process.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_path: Path) -> None:
     needs("prometheus")
     (port,) = free_ports(1)
@@ -153,7 +153,7 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
         thread.join()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_path: Path) -> None:
     needs("prometheus")
     with MeteredGroup(tmp_path, names="poll,nightly-report") as group, prometheus(tmp_path, list(group.metrics.values())) as server:
@@ -173,7 +173,7 @@ def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_
         eventually(lambda: ("TenureNoQuorum", "") in server.alerts(), 30.0, "no majority")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tmp_path: Path) -> None:
     needs("prometheus")
     library = tmp_path / "slow_sync.so"
