@@ -163,10 +163,16 @@ def keep_colons(app: Sphinx, what: str, name: str, value: object, options: objec
         lines[start:end] = ["    : " + " ".join(line.strip() for line in lines[start:end])]
 
 
+def skip_fields(app: Sphinx, what: str, name: str, value: object, skip: bool, options: object) -> bool | None:
+    """The docstring of a named tuple describes its fields already."""
+    return True if (value.__doc__ or "").startswith("Alias for field number") else None
+
+
 def setup(app: Sphinx) -> None:
     app.connect("builder-inited", describe)
     app.connect("source-read", menu)
     app.connect("missing-reference", public_name)
     app.connect("autodoc-process-signature", shorten)
     app.connect("autodoc-process-docstring", keep_colons, priority=100)
+    app.connect("autodoc-skip-member", skip_fields)
     app.add_transform(LinkedNames)

@@ -82,6 +82,13 @@ def test_ordinary_entries_take_the_compiled_path() -> None:
     assert taken_in_python(world) == 40
 
 
+def test_switch_turns_the_fast_path_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_FAST_PATH", "0")
+    world = World()
+    world.form()
+    assert taken_in_python(world) == 40
+
+
 @pytest.mark.parametrize(("part", "name"), [(part, name) for part, names in node.COMPILED.functions.items() for name in names])
 def test_a_function_that_a_test_replaces_is_called(part: type, name: str) -> None:
     with patch.object(part, name, partialmethod(vars(part)[name])):
