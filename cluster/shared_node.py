@@ -45,6 +45,7 @@ KEEP_EVERY_S: Final = 0.25
 PATIENCE_S: Final = 2.0
 RETRY_S: Final = 0.05
 AFTER_FAILURE_S: Final = 2.0
+AFTER_FAILURE_MAX_S: Final = 30.0
 STATUS_TIMEOUT_S: Final = 1.0
 
 
@@ -66,6 +67,7 @@ class SharedNode:
         self._witness: Witness | None = None
         self._lock: LockedFile | None = None
         self._blocked_since: float | None = None
+        self._after_failure_s = AFTER_FAILURE_S
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._running = env.spawn(self._run(), "tenure-shared-node")
 
@@ -138,7 +140,7 @@ class SharedNode:
                     # Files or memory may be short for a moment only.
                     known = isinstance(error, CoordinationError)
                     logger.error("shared_node.takeover_failed node=%s reason=%s", self._config.address, error, exc_info=not known)
-                    pause_s = AFTER_FAILURE_S
+                    pause_s = self._back_off()
                 self._unlock()
                 await asyncio.sleep(pause_s)
         finally:
@@ -161,7 +163,7 @@ class SharedNode:
             self._blocked_since = None
             raise
         self._blocked_since = None
-        self._node = node
+        self._node, started = node, self._env.clock()
         self.register_with(self._witness)
         logger.info("shared_node.started node=%s socket=%s pid=%d", self._config.address, self._socket, process_id())
         self._settle()
@@ -174,7 +176,13 @@ class SharedNode:
         self._node, self._failure = None, node.failure
         await node.net.wait_closed()
         # Another process may have more luck.
-        return AFTER_FAILURE_S
+        if self._env.clock() - started > AFTER_FAILURE_MAX_S:
+            self._after_failure_s = AFTER_FAILURE_S
+        return self._back_off()
+
+    def _back_off(self) -> float:
+        pause_s, self._after_failure_s = self._after_failure_s, min(2 * self._after_failure_s, AFTER_FAILURE_MAX_S)
+        return pause_s
 
     def _take_lock(self) -> bool:
         path = self._socket.path + LOCK_SUFFIX

@@ -37,6 +37,7 @@ class ExportedLease(NamedTuple):
     node_id: bytes
     lease_ms: int
     auto_extend: bool
+    free_early: bool
 
     def encode(self) -> str:
         return PREFIX + base64.urlsafe_b64encode(pack(self)).decode("ascii")
@@ -47,7 +48,7 @@ class ExportedLease(NamedTuple):
         try:
             if isinstance(text, str) and text.startswith(PREFIX):
                 found = cls(*unpack(base64.b64decode(text.removeprefix(PREFIX).rstrip(), b"-_", validate=True)))
-                if tuple(map(type, found)) == (bytes, bytes, int, int, bytes, int, bool):
+                if tuple(map(type, found)) == (bytes, bytes, int, int, bytes, int, bool, bool):
                     found.name.decode("ascii")
                     return found
         except (ValueError, TypeError):
@@ -97,7 +98,9 @@ class ExportRequest(HandOverRequest):
     """``Lease.export``. The caller gets the text."""
 
     def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float) -> None:
-        own = ExportedLease(lease.name, lease.acq_id, lease.token, lease.slot, lease.node_id, lease.lease_ms, lease.auto_extend)
+        own = ExportedLease(
+            lease.name, lease.acq_id, lease.token, lease.slot, lease.node_id, lease.lease_ms, lease.auto_extend, lease.free_early
+        )
         super().__init__(dispatcher, held, own, dispatcher.entropy(ID_BYTES), lease_ms, timeout_s)
         self._state = lease
 
@@ -135,7 +138,7 @@ class ResumeRequest(HandOverRequest):
     """``Coordinator.resume``. The caller gets the lease."""
 
     def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: ExportedLease, timeout_s: float) -> None:
-        super().__init__(dispatcher, held, lease, dispatcher.new_id(), lease.lease_ms, timeout_s)
+        super().__init__(dispatcher, held, lease, dispatcher.new_id(anonymous=not lease.free_early), lease.lease_ms, timeout_s)
         self._state: LeaseState | None = None
         self._refused = False
 
@@ -168,9 +171,9 @@ class ResumeRequest(HandOverRequest):
         if deadline <= dispatcher.clock():
             self.on_deadline(True)
             return
-        name, _, token, slot, node_id, lease_ms, auto_extend = exported
+        name, _, token, slot, node_id, lease_ms, auto_extend, free_early = exported
         lease = self._state = LeaseState(held, name, self._new_id, token, slot, node_id, lease_ms, auto_extend)
-        lease.own_deadline = deadline
+        lease.own_deadline, lease.free_early = deadline, free_early
         if auto_extend:
             renew_alone(dispatcher, held, lease)
         held.add(lease, None)

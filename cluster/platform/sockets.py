@@ -22,6 +22,7 @@ from tenure.cluster.platform.files import release_after_fork
 from tenure.core.runtime.address import Address
 
 ACCEPT_RETRY_S: Final = 0.05
+ACCEPT_RETRY_MAX_S: Final = 1.0
 LOG_AGAIN_S: Final = 60.0
 # How often a Unix socket's file is looked for: tools that clean directories remove it under a running node.
 PATH_CHECK_S: Final = 0.5
@@ -162,6 +163,7 @@ class SocketListener:
         self._logged_at = -LOG_AGAIN_S
         self._sockets = sockets
         self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._retry_s = ACCEPT_RETRY_S
         self._level = logging.WARNING
         self._arrivals: set[asyncio.Task[None]] = set()
         # Absolute, because the program may change its directory.
@@ -231,14 +233,17 @@ class SocketListener:
 
     def _pause(self, listening: socket.socket, error: OSError) -> None:
         """Leave callers in the backlog and try again soon. Descriptors or memory are short, usually only for a while."""
-        if listening not in self._retries:
+        if listening in self._retries:
+            self._retry_s = min(2 * self._retry_s, ACCEPT_RETRY_MAX_S)
+        else:
+            self._retry_s = ACCEPT_RETRY_S
             # Short shortages must not fill the log.
             news = self._loop.time() - self._logged_at >= LOG_AGAIN_S
             self._level = logging.WARNING if news else logging.DEBUG
             self._logged_at = self._loop.time() if news else self._logged_at
             logger.log(self._level, "listener.paused address=%s retry_s=%g reason=%s", self.address, ACCEPT_RETRY_S, error)
         self._loop.remove_reader(listening)
-        self._retries[listening] = self._loop.call_later(ACCEPT_RETRY_S, self._resume, listening)
+        self._retries[listening] = self._loop.call_later(self._retry_s, self._resume, listening)
 
     def _resume(self, listening: socket.socket) -> None:
         self._loop.add_reader(listening, self._accept, listening)

@@ -34,7 +34,8 @@ def serve(*things: object) -> None:
             started already is only closed. So is a coordinator or an elector: put it first, and it closes last.
 
     Raises:
-        UsageError: this is not the main thread, or a thing is of another kind or needs ``tenure.aio.serve``. Nothing was started.
+        UsageError: this is not the main thread, or a thing is of another kind, needs ``tenure.aio.serve``, or was started before
+            a fork. Nothing was started.
     """
     steps = [_Steps(thing) for thing in things]
     for each in steps:
@@ -56,9 +57,10 @@ def serve(*things: object) -> None:
 async def serve_async(*things: object) -> None:
     """Await ``tenure.serve``, for things of asyncio and blocking ones alike. Cancelling it closes them, too."""
     steps = [_Steps(thing) for thing in things]
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stop: asyncio.Future[None] = loop.create_future()
     async with contextlib.AsyncExitStack() as stack:
-        with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.set)):
+        with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
             for each in steps:
                 if inspect.isawaitable(starting := each.start()):
                     await starting
@@ -68,7 +70,8 @@ async def serve_async(*things: object) -> None:
                     stack.push_async_callback(asyncio.to_thread, each.thing.close)
             for each in steps:
                 stack.callback(each.stop_new_runs)
-            await stop.wait()
+            while not stop.done():
+                await asyncio.wait({stop}, timeout=_LOOK_S)
 
 
 class _Steps:
@@ -84,6 +87,8 @@ class _Steps:
             raise UsageError(f"serve cannot run {type(given).__name__}", 'give schedules, supervisors, or (latch, "name")')
         if is_latch and not self._name and not getattr(thing, "started", False):
             raise UsageError("serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first')
+        if getattr(thing, "_started_in", None) not in (None, this_process()):
+            raise UsageError(f"this {type(thing).__name__} runs in the parent of this process", "start it after the fork, not before")
         self.awaited = inspect.iscoroutinefunction(close)
 
     def start(self) -> object:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
 import pytest
 
 import tenure
@@ -29,3 +32,63 @@ def test_lease_is_renewed_and_released_when_its_work_ends() -> None:
         with tenure.LeaderElector(coordinator, options).leading("job") as lease:
             assert not lease.lost.wait(1.5)
         assert coordinator.state("job").leader is None
+
+
+OPTIONS = tenure.ElectionOptions(lease_time=30.0, auto_extend=True, free_early=False)
+
+
+def leave(*_: object) -> None:
+    raise SystemExit
+
+
+@pytest.mark.parametrize("form", ["latch", "schedule", "acquire_all", "resumed"])
+def test_exit_keeps_the_name_in_every_form(form: str) -> None:
+    with tenure.local() as coordinator:
+        with contextlib.suppress(SystemExit):
+            if form == "latch":
+                tenure.LeaderLatch(coordinator, OPTIONS).run("job", leave)
+            elif form == "schedule":
+                with tenure.leader_scheduled(tenure.LeaderElector(coordinator, OPTIONS), "job", every=0.1)(leave):
+                    eventually(lambda: coordinator.schedules.state("job").runs)
+            elif form == "acquire_all":
+                leases = coordinator.acquire_all(["job", "other"], free_early=False)
+                assert leases is not None
+                with leases:
+                    leave()
+            else:
+                lease = coordinator.acquire("job", free_early=False)
+                assert lease is not None
+                with coordinator.resume(lease.export()):
+                    leave()
+        assert coordinator.acquire("job") is None
+
+
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+@pytest.mark.parametrize("form", ["elector", "lease", "latch", "supervisor"])
+def test_cancelled_work_keeps_its_name_in_every_form(form: str, cleanup_fails: bool) -> None:
+    async def main() -> None:
+        async def work(*_: object) -> None:
+            running.cancel()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if cleanup_fails:
+                    raise OSError("the rollback failed")
+
+        async def lead() -> None:
+            if form == "elector":
+                await tenure.aio.LeaderElector(coordinator, OPTIONS).run_if_leader("all/job", work)
+            elif form == "latch":
+                await tenure.aio.LeaderLatch(coordinator, OPTIONS).run("all/job", work)
+            elif form == "supervisor":
+                await tenure.aio.Supervisor(coordinator, lambda: ["job"], work, name="all", options=OPTIONS).run()
+            elif lease := await coordinator.acquire("all/job", free_early=False):
+                async with lease:
+                    await work()
+
+        async with tenure.aio.local() as coordinator:
+            running = asyncio.create_task(lead())
+            await asyncio.gather(running, return_exceptions=True)
+            assert await coordinator.acquire("all/job") is None
+
+    asyncio.run(main())

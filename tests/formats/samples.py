@@ -136,7 +136,7 @@ def own_records() -> Samples:
     yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})
     yield "candidate", encoded(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
-    yield "exported lease", ExportedLease(b"job", ID, 1, 2, b"host:1", 3, True).encode()
+    yield "exported lease", ExportedLease(b"job", ID, 1, 2, b"host:1", 3, True, False).encode()
 
 
 async def replies(env: FixedEnv) -> dict[str, Any]:

@@ -227,3 +227,16 @@ def test_cron_without_five_fields_is_refused(cron: str) -> None:
 @pytest.mark.shows("J23")
 def test_pytz_zone_follows_the_change_of_the_clocks() -> None:
     assert first_run("0 9 * * *", pytest.importorskip("pytz").timezone("Europe/Berlin")) == "2026-03-29 07:00"
+
+
+@pytest.mark.shows("J23")
+def test_offset_of_the_local_zone_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "Europe/Berlin")
+            time.tzset()
+            with pytest.raises(UsageError, match="offset of the local time zone"):
+                zone_of(datetime.now().astimezone().tzinfo)
+            assert zone_of(timezone.utc) is timezone.utc
+    finally:
+        time.tzset()

@@ -262,7 +262,7 @@ class Backend(ABC):
     def begin_release(self, lease: LeaseState, outcome: Outcome, waiter: Waiter | None) -> str | None:
         """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
         outcome, until = Outcome(outcome), lease.deadline()
-        if not lease.free_early and outcome in (Outcome.CANCELLED, Outcome.LOST):
+        if not lease.free_early and (lease.cut_off or outcome in (Outcome.CANCELLED, Outcome.LOST)):
             # The work was cut off, and a part of it may go on elsewhere. Stop renewing, and let the lease run out.
             lease.give_back()
             self.held.remove(lease)

@@ -122,7 +122,7 @@ class Coordinator(CandidateVerbs):
     def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> Lease:
         """Go on with a lease that another process, or an earlier run of this one, has exported.
 
-        The lease has the same token, slot, lease time and ``auto_extend``. Each text works once.
+        The lease has the same token, slot, lease time, ``auto_extend`` and ``free_early``. Each text works once.
 
         Args:
             text: what ``Lease.export`` returned.
@@ -154,6 +154,7 @@ class Coordinator(CandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
+        free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> LeaseSet | None:
         """Get leases on all of ``names`` in one step, or on none. 1 to 64 different names; its other arguments as in ``acquire``.
@@ -162,8 +163,9 @@ class Coordinator(CandidateVerbs):
         """
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id
-        )
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
+            free_early,
+        )  # fmt: skip
         request = backend.acquire_all(spec, timeout_s)
         try:
             leases = backend.run(request)
@@ -421,13 +423,15 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         auto_extend: bool = False,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
+        free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> AsyncLeaseSet | None:
         """See ``Coordinator.acquire_all``."""
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id
-        )
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
+            free_early,
+        )  # fmt: skip
         request = backend.acquire_all(spec, timeout_s)
         try:
             leases = await backend.run_async(request)

@@ -21,6 +21,17 @@ from tenure.core.values import ExtendOutcome, Outcome
 logger = logging.getLogger(__name__)
 
 
+def note_end(error: BaseException | None, *leases: LeaseBase) -> None:
+    """Mark the leases if their work was interrupted or cancelled. Its clean-up may have raised another error in place of that."""
+    seen: set[int] = set()
+    while isinstance(error, Exception) and id(error) not in seen:
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    if error is not None and not isinstance(error, Exception):
+        for lease in leases:
+            lease._state.cut_off = True
+
+
 def outcome_of(error: BaseException | None) -> Outcome:
     """How a ``with`` block ended."""
     if error is None:
@@ -240,6 +251,7 @@ class Lease(LeaseBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        note_end(error, self)
         outcome = outcome_of(error)
         try:
             if on_io_thread():
@@ -308,6 +320,7 @@ class AsyncLease(LeaseBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        note_end(error, self)
         outcome = outcome_of(error)
         try:
             if isinstance(error, GeneratorExit):

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, LossReason
-from tenure.core.lease import AsyncLease, Lease, LeaseBase, enter, outcome_of
+from tenure.core.lease import AsyncLease, Lease, LeaseBase, enter, note_end, outcome_of
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.waiters import ThreadWaiter
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
@@ -81,6 +81,7 @@ class LeaseSet(tuple[Lease, ...]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        note_end(error, *self)
         outcome = outcome_of(error)
         try:
             if on_io_thread():
@@ -127,6 +128,7 @@ class AsyncLeaseSet(tuple[AsyncLease, ...]):
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        note_end(error, *self)
         outcome = outcome_of(error)
         try:
             if isinstance(error, GeneratorExit):

@@ -83,6 +83,7 @@ class LeaseState:
         longest_ms: the longest time that was ever requested, whether or not it was granted.
         session: the session that renews the lease. Its deadline counts too.
         free_early: see ``Coordinator.acquire``.
+        cut_off: its work was interrupted or cancelled, whatever outcome the release names.
         renew: renews the lease alone, if no session does.
         renewed_at: when the lease itself was last granted or extended.
         reason: why the lease is over. Empty while it is not.
@@ -106,6 +107,7 @@ class LeaseState:
         self.lease_ms = self.longest_ms = lease_ms
         self.auto_extend = auto_extend
         self.free_early = True
+        self.cut_off = False
         self.own_deadline = 0.0
         self.session: LeaseSession | None = None
         self.renewed_at = owner.clock()

@@ -14,7 +14,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.lease import AsyncLease
+from tenure.core.lease import AsyncLease, note_end
 from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
@@ -118,7 +118,7 @@ class AsyncLeaderLatch(AsyncState):
             nonlocal working
             await self._call(on_elected, lease)
             if self.is_leader:
-                working = asyncio.get_running_loop().create_task(_worked(work, args, kwargs))
+                working = asyncio.get_running_loop().create_task(_worked(lease, work, args, kwargs))
                 keep_private(working)
                 working.add_done_callback(partial(look, lease))
 
@@ -341,8 +341,12 @@ class AsyncLeaderLatch(AsyncState):
             raise given_up
 
 
-async def _worked(work: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
-    return await work(*args, **kwargs)
+async def _worked(lease: AsyncLease, work: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+    try:
+        return await work(*args, **kwargs)
+    except BaseException as error:
+        note_end(error, lease)
+        raise
 
 
 async def _called(callback: AsyncCallback, lease: AsyncLease) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from tenure.core.lease import AsyncLease
+from tenure.core.runtime.forks import ending_children
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors.background import background
 from tenure.electors.base import BlockingGroupState
@@ -117,7 +118,8 @@ class FutureLeaderElector(BackgroundMixin):
             if not run.may_begin():
                 return
             try:
-                started = within.run(call)
+                with ending_children():
+                    started = within.run(call)
                 if isinstance(started, Future):
                     inner.append(started)
                 else:

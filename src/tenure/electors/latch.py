@@ -12,8 +12,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
-from tenure.core.lease import AsyncLease, Lease
-from tenure.core.runtime.forks import this_process
+from tenure.core.lease import AsyncLease, Lease, note_end
+from tenure.core.runtime.forks import ending_children, this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
@@ -56,8 +56,8 @@ class LeaderLatch(BlockingState):
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
-        options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version`` and ``max_leaders`` are used. A latch waits
-            without limit. Without options, the lease time is 15 s.
+        options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and ``free_early`` are used.
+            A latch waits without limit. Without options, the lease time is 15 s.
         on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
             waits for it. Its exceptions are logged.
         on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when
@@ -87,7 +87,7 @@ class LeaderLatch(BlockingState):
         self._on_lost = _checked(on_lost, "on_lost")
         self._inner: AsyncLeaderLatch | None = None
         self._closed = False
-        self._process: object = None
+        self._started_in: object = None
         # The thread of the running callback.
         self._calling = 0
 
@@ -119,7 +119,7 @@ class LeaderLatch(BlockingState):
             inner = inner.for_tenant(self.tenant)
         home = background()
         try:
-            self._process, self._inner = this_process(), inner
+            self._started_in, self._inner = this_process(), inner
             # Another thread may have closed the latch meanwhile, and found nothing to close.
             refuse_started(self._closed)
             home.closers[self] = inner.close
@@ -159,6 +159,7 @@ class LeaderLatch(BlockingState):
 
         def call(lease: Lease) -> None:
             done = _outcome(work, args, kwargs)
+            note_end(done.exception(), lease)
             if self.is_leader:
                 end(done)
             elif (error := done.exception()) is not None:
@@ -219,14 +220,11 @@ class LeaderLatch(BlockingState):
         """Close the latch: if it leads, ``on_lost`` is called, and the name is released. Idempotent.
 
         This waits until the name is released, unless that would deadlock: in a callback of the latch, or on a thread that the
-        release needs.
-
-        Raises:
-            UsageError: called in a forked child.
+        release needs. In a forked child it leaves the parent's latch alone.
         """
         self._closed = True
         inner = self._inner
-        if inner is None:
+        if inner is None or this_process() is not self._started_in:
             return
         lease = inner._announced
         own = lease is not None and context.current_lease(lease.name) is lease.for_threads()
@@ -252,7 +250,7 @@ class LeaderLatch(BlockingState):
         self.close()
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        if this_process() is not self._process:
+        if this_process() is not self._started_in:
             work.close()
             raise UsageError("this latch was started in the parent of this process", "start a latch after the fork")
         return background().wait(work)
@@ -265,7 +263,8 @@ class LeaderLatch(BlockingState):
         def call() -> None:
             self._calling = threading.get_ident()
             try:
-                within.run(callback, lease.for_threads())
+                with ending_children():
+                    within.run(callback, lease.for_threads())
             except BaseException:
                 # SystemExit, too: it would only end this thread.
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
@@ -279,7 +278,8 @@ def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, An
     """Call ``work``. Returns what it did."""
     done: Future[T] = Future()
     try:
-        done.set_result(work(*args, **kwargs))
+        with ending_children():
+            done.set_result(work(*args, **kwargs))
     except BaseException as error:
         done.set_exception(error)
     return done

@@ -17,6 +17,7 @@ import asyncio
 from typing import Final, Generic, TypeVar
 
 from tenure.core.errors import Indeterminate, LeaseLostError, LossReason, NotLeaderError, Unavailable, UsageError
+from tenure.core.lease import note_end
 from tenure.core.values import Outcome
 from tenure.electors.context import AnyLease
 from tenure.electors.observers import Listeners, RunReport
@@ -106,6 +107,8 @@ class Run(Generic[T]):
     def outcome(self) -> Outcome:
         """Return the outcome for the release. Ask after the work has ended and before the release, since this settles ``lost``."""
         outcome = self._outcome()
+        if self.lease is not None and self.error is not None:
+            note_end(self.error, self.lease)
         report, self._report = self._report, None
         if report is not None and self.lease is not None:
             error = self.refused or self.error

@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
-from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.forks import PerProcess, ending_children
 from tenure.core.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.electors.background import background
 from tenure.electors.base import AnyCoordinator, BlockingGroupState
@@ -118,7 +118,8 @@ class ThreadLeaderElector(BackgroundMixin):
             if not run.may_begin():
                 return
             try:
-                value = within.run(call)
+                with ending_children():
+                    value = within.run(call)
                 run.refused = check_returned(call, value)
                 run.completed(value)
             except BaseException as error:

@@ -22,6 +22,7 @@ from typing import Any, Final, overload
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.env import entropy
+from tenure.core.runtime.forks import ending_children, this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.core.schedule_records import Control, Outcome, RunLog, at, control_key, log_key
@@ -328,6 +329,7 @@ class Schedule(_ScheduleBase):
         super().__init__(elector, name, plan, function)
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
+        self._started_in: object = None
 
     @property
     def started(self) -> bool:
@@ -341,6 +343,7 @@ class Schedule(_ScheduleBase):
         """Start the schedule on a daemon thread, and return at once. Raises UsageError if it was started or closed before."""
         _refuse_started(self._thread is not None or self._closed.is_set())
         self._plan.begin(_now_ms())
+        self._started_in = this_process()
         self._thread = threading.Thread(target=self._run, name=f"tenure {self._full_name}", daemon=True)
         self._thread.start()
 
@@ -349,6 +352,9 @@ class Schedule(_ScheduleBase):
 
         It does not wait if the function itself calls it, or on a thread that the function needs.
         """
+        if self._started_in not in (None, this_process()):
+            # The thread is the parent's.
+            return
         self._closed.set()
         own = self._thread is threading.current_thread() or on_io_thread()
         if self._thread is not None and not own:
@@ -375,7 +381,8 @@ class Schedule(_ScheduleBase):
 
     async def _call(self, due: datetime) -> None:
         try:
-            value = self.function(due)
+            with ending_children():
+                value = self.function(due)
         except Exception:
             raise
         except BaseException as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import datetime, timezone, tzinfo
 from typing import Any, Final, Literal, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -90,6 +91,9 @@ def moment(at_ms: int, zone: tzinfo) -> datetime:
 
 def zone_of(value: object) -> tzinfo:
     """Return a time zone by its name, or the one that was given. Raises UsageError for anything else."""
+    if isinstance(value, timezone) and time.daylight and value.tzname(None) in time.tzname:
+        # From ``datetime.now().astimezone()``. Processes that started in summer and in winter would both run a daily job.
+        raise UsageError(f"timezone={value} is only today's offset of the local time zone", 'give its name, such as "Europe/Berlin"')
     if isinstance(value, tzinfo):
         # A zone of pytz keeps its offset across a change of the clocks. Its name gives the right one.
         name = getattr(value, "zone", None)

@@ -7,15 +7,19 @@ import inspect
 import json
 import logging
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextvars import ContextVar
 from hashlib import blake2b
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
+from tenure.core.lease import note_end
 from tenure.core.limits import MAX_LEADERS_MAX
-from tenure.core.values import LeaderGroupState, Record
+from tenure.core.runtime.forks import ending_children, this_process
+from tenure.core.runtime.steps import settled, without_loop
+from tenure.core.values import Record
 from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
 from tenure.electors.base import AnyCoordinator
@@ -25,9 +29,11 @@ from tenure.electors.options import ElectionOptions, require_one_leader
 
 log = logging.getLogger(__name__)
 
-W = TypeVar("W")
+W = TypeVar("W", bound=Callable[[str], object])
 Keys = str | Callable[[], Iterable[str]]
 
+# The pause after a failed refresh doubles up to this.
+RETRY_MAX_S: Final = 8.0
 _OPTIONS: Final = ElectionOptions(lease_time=5.0)
 # The supervisor that has called the present code.
 _calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
@@ -53,8 +59,15 @@ def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[st
     return mine
 
 
-class _SupervisorBase(Generic[W]):
-    """The part that both kinds share.
+class _Worker(Protocol):
+    """The task or the thread of one key."""
+
+    def cancel(self) -> object: ...
+    def done(self) -> bool: ...
+
+
+class _SupervisorBase(ABC, Generic[W]):
+    """The steps that both kinds share. A subclass says how to start a worker and how to wait.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or their twins in ``tenure.aio``.
@@ -103,8 +116,62 @@ class _SupervisorBase(Generic[W]):
         self._group = f"{name}:processes"
         self._membership: context.AnyLease | None = None
 
-    def _coordinator_is_open(self) -> bool:
-        return not self._coordinator.closed
+    @abstractmethod
+    def _begin(self, key: str) -> _Worker:
+        """Start a worker that runs ``_serve``."""
+
+    @abstractmethod
+    async def _join(self, workers: list[Any]) -> None:
+        """Wait until the workers have ended."""
+
+    @abstractmethod
+    async def _call(self, key: str) -> None:
+        """Call the work once."""
+
+    async def _supervise(self, coordinator: Any, sleep: Callable[[float], object]) -> None:
+        """Keep a worker for each key of this process. ``sleep`` ends this by raising, or by returning True."""
+        serving: dict[str, _Worker] = {}
+        # Cancel a worker only once. A second cancellation would end a task's wait for its work.
+        leaving: dict[str, _Worker] = {}
+        pause_s = self._refresh
+        try:
+            while not coordinator.closed:
+                try:
+                    mine = await self._mine(coordinator)
+                    for key in serving.keys() - mine:
+                        leaving[key] = serving.pop(key)
+                        leaving[key].cancel()
+                    serving, leaving = ({key: each for key, each in some.items() if not each.done()} for some in (serving, leaving))
+                    for key in mine - serving.keys() - leaving.keys():
+                        serving[key] = self._begin(key)
+                    pause_s = self._refresh
+                except Exception as error:
+                    # An outage, or the system has no thread left. What runs goes on: its leases decide.
+                    pause_s = max(self._refresh, min(2 * pause_s, RETRY_MAX_S))
+                    self._retry(error, pause_s)
+                if await settled(sleep(pause_s)):
+                    break
+        finally:
+            if self._membership is not None:
+                self._membership.release_soon()
+                self._membership = None
+            for worker in serving.values():
+                worker.cancel()
+            await self._join([*serving.values(), *leaving.values()])
+
+    async def _mine(self, coordinator: Any) -> set[str]:
+        self._read_keys(await settled(coordinator.records.get(self._keys)) if isinstance(self._keys, str) else None)
+        if not self._spread or self._wanted is None:
+            return self._wanted or set()
+        if self._membership is None or self._membership.lost.is_set():
+            joining = coordinator.acquire(self._group, lease_time=self._options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True)
+            self._membership = await settled(joining)
+            if self._membership is None:
+                return set()
+            # No work runs under it, so a coordinator that closes need not wait.
+            self._membership.lost.on_set(self._membership.release_soon)
+        group = await settled(coordinator.group_state(self._group))
+        return share_of(str(self._membership.slot), [str(each.slot) for each in group.leaders], self._wanted)
 
     def _read_keys(self, record: Record | None) -> None:
         try:
@@ -113,35 +180,32 @@ class _SupervisorBase(Generic[W]):
                 raise UsageError(f"the keys are one text, {found!r}", "give a list of keys")
             self._wanted = set(found)
         except Exception as error:
-            self._retry(error)
+            self._retry(error, self._refresh)
 
-    def _must_join(self) -> bool:
-        return self._membership is None or self._membership.lost.is_set()
+    async def _serve(self, lead: Callable[[str], object], key: str) -> None:
+        """Lead the key's name. If this ends while the key is wanted, the next refresh starts another worker."""
+        try:
+            await settled(lead(f"{self._name}/{key}"))
+        except Exception:
+            self._failed(key, self._refresh)
 
-    def _join_options(self) -> dict[str, Any]:
-        return {"lease_time": self._options.lease_time, "max_leaders": MAX_LEADERS_MAX, "auto_extend": True}
+    async def _repeat(self, latch: LeaderLatch | AsyncLeaderLatch, key: str, sleep: Callable[[float], object]) -> None:
+        # The work may swallow its cancellation, or raise another error in its place.
+        while (lease := latch.lease) is not None:
+            try:
+                await self._call(key)
+            except Exception as error:
+                if not latch.is_leader:
+                    note_end(error, lease)
+                self._failed(key, self._pause)
+            if latch.is_leader and await settled(sleep(self._pause)):
+                break
 
-    def _joined(self, lease: context.AnyLease | None) -> None:
-        self._membership = lease
-        if lease is not None:
-            # No work runs under it, so a coordinator that closes need not wait.
-            lease.lost.on_set(lease.release_soon)
+    def _retry(self, error: Exception, in_s: float) -> None:
+        log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, in_s, error)
 
-    def _leave(self) -> None:
-        if self._membership is not None:
-            self._membership.release_soon()
-            self._membership = None
-
-    def _share(self, group: LeaderGroupState, wanted: set[str]) -> set[str]:
-        if self._membership is None:
-            return set()
-        return share_of(str(self._membership.slot), [str(each.slot) for each in group.leaders], wanted)
-
-    def _retry(self, error: Exception) -> None:
-        log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, self._refresh, error)
-
-    def _failed(self, key: str) -> None:
-        log.exception("supervisor.work_raised name=%s/%s again_in_s=%g", self._name, key, self._pause)
+    def _failed(self, key: str, again_in_s: float) -> None:
+        log.exception("supervisor.work_raised name=%s/%s again_in_s=%g", self._name, key, again_in_s)
 
 
 class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
@@ -189,61 +253,19 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
     async def run(self) -> None:
         """Serve the keys until the caller is cancelled or the coordinator closes. That cancels all work and releases its names."""
         check_async(self._work)
-        serving: dict[str, asyncio.Task[None]] = {}
-        leaving: set[asyncio.Task[None]] = set()
-        try:
-            while self._coordinator_is_open():
-                try:
-                    mine = await self._mine()
-                except Exception as error:
-                    # What runs goes on: its leases decide.
-                    self._retry(error)
-                else:
-                    # Work that awaits something cancelled raises CancelledError, which ends its task.
-                    serving = {key: task for key, task in serving.items() if not task.done()}
-                    for key in serving.keys() - mine:
-                        task = serving.pop(key)
-                        task.cancel()
-                        leaving.add(task)
-                        task.add_done_callback(leaving.discard)
-                    for key in mine - serving.keys():
-                        serving[key] = asyncio.create_task(self._serve(key), name=f"tenure {self._name}/{key}")
-                await asyncio.sleep(self._refresh)
-        finally:
-            self._leave()
-            # A second cancellation would end the wait of a leaving task for its work.
-            for task in serving.values():
-                task.cancel()
-            if tasks := [*serving.values(), *leaving]:
-                await asyncio.wait(tasks)
+        await self._supervise(self._coordinator.aio, asyncio.sleep)
 
-    async def _mine(self) -> set[str]:
-        coordinator = self._coordinator.aio
-        self._read_keys(await coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
-        if not self._spread or self._wanted is None:
-            return self._wanted or set()
-        if self._must_join():
-            self._joined(await coordinator.acquire(self._group, **self._join_options()))
-        return self._share(await coordinator.group_state(self._group), self._wanted)
+    def _begin(self, key: str) -> _Worker:
+        latch = AsyncLeaderLatch(self._coordinator, self._options)
+        serving = self._serve(lambda name: latch.run(name, self._repeat, latch, key, asyncio.sleep), key)
+        return asyncio.create_task(serving, name=f"tenure {self._name}/{key}")
 
-    async def _serve(self, key: str) -> None:
-        while True:
-            try:
-                latch = AsyncLeaderLatch(self._coordinator, self._options)
-                await latch.run(f"{self._name}/{key}", self._repeat, latch, key)
-            except Exception:
-                self._failed(key)
-            await asyncio.sleep(self._pause)
+    async def _join(self, workers: list[asyncio.Task[None]]) -> None:
+        if workers:
+            await asyncio.wait(workers)
 
-    async def _repeat(self, latch: AsyncLeaderLatch, key: str) -> None:
-        # The work may swallow its cancellation, or raise another error in its place.
-        while latch.is_leader:
-            try:
-                await self._work(key)
-            except Exception:
-                self._failed(key)
-            if latch.is_leader:
-                await asyncio.sleep(self._pause)
+    async def _call(self, key: str) -> None:
+        await self._work(key)
 
 
 class Supervisor(_SupervisorBase[Callable[[str], object]]):
@@ -264,6 +286,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     """
 
     _thread: threading.Thread | None = None
+    _started_in: object = None
 
     @property
     def started(self) -> bool:
@@ -275,7 +298,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         check_sync(self._work)
         if self._thread is not None:
             raise UsageError("this supervisor was started before", "make another one")
-        self._closed = threading.Event()
+        self._closed, self._started_in = threading.Event(), this_process()
         self._thread = threading.Thread(target=self._run, name=f"tenure-{self._name}", daemon=True)
         self._thread.start()
 
@@ -284,7 +307,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
 
         It does not wait if ``work`` or ``keys`` calls it.
         """
-        if self._thread is not None:
+        if self._thread is not None and self._started_in is this_process():
             self._closed.set()
             if _calling.get() is not self:
                 self._thread.join()
@@ -297,37 +320,21 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         self.close()
 
     def _run(self) -> None:
-        serving: dict[str, _Thread] = {}
         _calling.set(self)
-        while not self._closed.is_set() and self._coordinator_is_open():
-            try:
-                mine = self._mine()
-                for key, thread in serving.items():
-                    if key not in mine:
-                        thread.stop()
-                serving = {key: thread for key, thread in serving.items() if thread.is_alive()}
-                for key in mine - serving.keys():
-                    thread = _Thread(self, key)
-                    thread.start()
-                    serving[key] = thread
-            except Exception as error:
-                # The keys are not known, or the system has no thread left. What runs goes on.
-                self._retry(error)
-            self._closed.wait(self._refresh)
-        self._leave()
-        for thread in serving.values():
-            thread.stop()
-        for thread in serving.values():
+        without_loop(self._supervise(self._coordinator.blocking, self._closed.wait))
+
+    def _begin(self, key: str) -> _Worker:
+        thread = _Thread(self, key)
+        thread.start()
+        return thread
+
+    async def _join(self, workers: list[_Thread]) -> None:
+        for thread in workers:
             thread.join()
 
-    def _mine(self) -> set[str]:
-        coordinator = self._coordinator.blocking
-        self._read_keys(coordinator.records.get(self._keys) if isinstance(self._keys, str) else None)
-        if not self._spread or self._wanted is None:
-            return self._wanted or set()
-        if self._must_join():
-            self._joined(coordinator.acquire(self._group, **self._join_options()))
-        return self._share(coordinator.group_state(self._group), self._wanted)
+    async def _call(self, key: str) -> None:
+        with ending_children():
+            self._work(key)
 
 
 class _Thread(threading.Thread):
@@ -340,24 +347,25 @@ class _Thread(threading.Thread):
         self._stopped = threading.Event()
         self._latch = LeaderLatch(supervisor._coordinator, supervisor._options)
 
-    def stop(self) -> None:
-        """Ask it to end; returns at once."""
+    def cancel(self) -> None:
         self._stopped.set()
         self._latch._begin_close()
 
+    def done(self) -> bool:
+        return not self.is_alive()
+
     def run(self) -> None:
+        without_loop(self._supervisor._serve(self._lead, self._key))
+
+    def _lead(self, name: str) -> None:
         try:
-            self._latch.run(f"{self._supervisor._name}/{self._key}", self._repeat)
-        except Exception:
-            # The supervisor starts another thread for a key that is still wanted.
+            self._latch.run(name, self._repeat)
+        except UsageError:
+            # A latch that was closed first refuses to start.
             if not self._stopped.is_set():
-                self._supervisor._failed(self._key)
+                raise
 
     def _repeat(self) -> None:
         _calling.set(self._supervisor)
-        while self._latch.is_leader and not self._stopped.is_set():
-            try:
-                self._supervisor._work(self._key)
-            except Exception:
-                self._supervisor._failed(self._key)
-            self._stopped.wait(self._supervisor._pause)
+        if not self._stopped.is_set():
+            without_loop(self._supervisor._repeat(self._latch, self._key, self._stopped.wait))

@@ -6,9 +6,12 @@ of redis-py and SQLAlchemy do.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import sys
 import threading
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -21,6 +24,31 @@ os.register_at_fork(after_in_child=_processes.clear)
 def this_process() -> object:
     """Return an object that stands for this process. A forked child gets another one."""
     return _processes.get(os.getpid()) or _processes.setdefault(os.getpid(), object())
+
+
+@contextlib.contextmanager
+def ending_children() -> Iterator[None]:
+    """Surround the user's code on a thread of ours. A child that this code forks ends when it leaves the block, as a program would.
+
+    Otherwise the child would go on with the thread's loop, and its parent would wait for it for ever.
+    """
+    process, status = this_process(), 0
+    try:
+        yield
+    except BaseException as error:
+        if this_process() is process:
+            raise
+        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            status = 1
+            traceback.print_exc()
+    finally:
+        if this_process() is not process:
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(Exception):
+                    stream.flush()
+            os._exit(status)
 
 
 class PerProcess(Generic[T]):

@@ -22,6 +22,8 @@ T = TypeVar("T")
 E_co = TypeVar("E_co", bound=LoopEnv, covariant=True)
 
 JOIN_S: Final = 2.0
+# How long the end of a loop waits for a thread that resolves host names.
+RESOLVER_S: Final = 0.25
 
 
 class _Here(threading.local):
@@ -62,6 +64,10 @@ class IoThread(Generic[E_co]):
         _here.is_io_thread = True
         logs.log_in_background()
         asyncio.set_event_loop(self._loop)
+        resolvers: list[threading.Thread] = []
+        self._loop.set_default_executor(
+            concurrent.futures.ThreadPoolExecutor(None, "tenure-resolver", lambda: resolvers.append(threading.current_thread()))
+        )
         try:
             self._loop.run_forever()
         finally:
@@ -73,6 +79,11 @@ class IoThread(Generic[E_co]):
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             self.env.close()
             self._loop.close()
+            # The program may fork next. One thread that still waits for a name server ends the wait for all.
+            for resolver in resolvers:
+                resolver.join(RESOLVER_S)
+                if resolver.is_alive():
+                    break
 
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start a coroutine on the loop, from another thread. Cancelling the future cancels the coroutine."""
