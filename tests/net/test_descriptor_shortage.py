@@ -13,7 +13,8 @@ _SHORTAGE = """
 import asyncio, logging, os, resource, socket, sys
 
 from tenure.core.runtime.address import Address
-from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.env import RealEnv
+from tenure.core.runtime.env import new_loop
 from tenure.cluster.net import open_client, pending_handshakes
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.net.support import SECRET, Node, addresses, client, until
@@ -98,7 +99,8 @@ _FULL_OF_STRANGERS = """
 import asyncio, logging, os, resource, socket, sys
 
 from tenure.core.runtime.address import Address
-from tenure.cluster.platform.env import RealEnv, new_loop
+from tenure.cluster.platform.env import RealEnv
+from tenure.core.runtime.env import new_loop
 from tenure.cluster.net import open_client
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.net.support import SECRET, Node, addresses, client, until

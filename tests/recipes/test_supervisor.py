@@ -423,3 +423,15 @@ def test_a_limit_for_tasks_refuses_a_plain_function(coordinator: tenure.Coordina
 
     with pytest.raises(tenure.UsageError, match="not a coroutine function"):
         tenure.aio.Limit(coordinator, "api/stripe", 1)(charge)
+
+
+@pytest.mark.shows("J9")
+def test_pause_grows_while_the_refresh_fails(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(supervisor._Thread, "start", refuse)
+    with Supervisor(coordinator, lambda: ["acme"], len, **QUICK):
+        eventually(lambda: "in_s=0.16 " in caplog.text, 10.0, "the pause has doubled three times")

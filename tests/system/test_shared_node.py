@@ -290,6 +290,21 @@ def test_who_could_not_try_once_still_takes_over_later(
         assert other.acquire("job", timeout=20) is not None
 
 
+@pytest.mark.shows("J9")
+def test_pause_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    tried: list[float] = []
+
+    def failing(path: str) -> LockedFile:
+        tried.append(boot_clock())
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(shared_node, "AFTER_FAILURE_S", 0.01)
+    with site.seat(), site.seat():
+        monkeypatch.setattr(shared_node, "LockedFile", failing)
+        eventually(lambda: len(tried) >= 7, 10, "seven tries")
+    assert tried[6] - tried[0] > 0.6
+
+
 def test_who_finds_no_space_for_its_note_takes_its_seat_all_the_same(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The socket's directory may be full, /tmp for instance, while the data directory's disk is not."""
     write = os.pwrite
