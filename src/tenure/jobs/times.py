@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import datetime, timezone, tzinfo
 from typing import Any, Final, Literal, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -89,9 +88,16 @@ def moment(at_ms: int, zone: tzinfo) -> datetime:
     return datetime.fromtimestamp(at_ms // 1000, zone)
 
 
+def _is_local_season(offset: timezone) -> bool:
+    """Whether this is the summer time or the winter time of a local zone that has both."""
+    year = datetime.now(timezone.utc).year
+    names = {datetime(year, month, 1, tzinfo=timezone.utc).astimezone().tzname() for month in (1, 7)}
+    return len(names) == 2 and offset.tzname(None) in names
+
+
 def zone_of(value: object) -> tzinfo:
     """Return a time zone by its name, or the one that was given. Raises UsageError for anything else."""
-    if isinstance(value, timezone) and time.daylight and value.tzname(None) in time.tzname:
+    if isinstance(value, timezone) and _is_local_season(value):
         # From ``datetime.now().astimezone()``. Processes that started in summer and in winter would both run a daily job.
         raise UsageError(f"timezone={value} is only today's offset of the local time zone", 'give its name, such as "Europe/Berlin"')
     if isinstance(value, tzinfo):
