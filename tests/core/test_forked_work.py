@@ -40,6 +40,8 @@ def test_child_can_close_but_not_serve_what_its_parent_started() -> None:
     status, out, err, _ = run(
         """
         import ctypes, signal
+        # No other thread may ask for the interpreter at the fork: the child would wait for it.
+        sys.setswitchinterval(100)
         coordinator = tenure.local()
         schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "a", every=3600)(print)
         supervisor = tenure.recipes.Supervisor(coordinator, list, print, refresh=60)
@@ -47,8 +49,6 @@ def test_child_can_close_but_not_serve_what_its_parent_started() -> None:
         with schedule, supervisor, latch:
             latch.start("b")
             latch.wait()
-            # No other thread may want the interpreter at the fork.
-            threading.Event().wait(0.3)
             if (child := ctypes.PyDLL(None).fork()) == 0:
                 signal.alarm(3)
                 for thing in (schedule, supervisor, latch):
@@ -66,28 +66,7 @@ def test_child_can_close_but_not_serve_what_its_parent_started() -> None:
 
 @pytest.mark.shows("J2")
 def test_connect_to_a_host_name_leaves_no_thread() -> None:
-    status, out, err, _ = run(
-        """
-        import socket, time
-        sys.modules["uvloop"] = None
-        resolve = socket.getaddrinfo
-
-        class Slow:
-            def __del__(self):
-                time.sleep(0.05)
-
-        def getaddrinfo(*args):
-            # Its thread takes a moment to end, as on a busy machine.
-            here.slow = Slow()
-            return resolve(*args)
-
-        here, socket.getaddrinfo = threading.local(), getaddrinfo
-        try:
-            tenure.connect("localhost:1", timeout=0.2)
-        except tenure.Unavailable:
-            print(len(sys._current_frames()))
-        """
-    )
+    status, out, err, _ = run("from tests.core.program_slow_resolver import main; main()")
     assert (status, out) == (0, "1\n"), err
 
 

@@ -1,0 +1,34 @@
+"""Connects to a host name without uvloop, and prints how many threads are left."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+import time
+from typing import Any
+
+import tenure
+
+here, resolve = threading.local(), socket.getaddrinfo
+
+
+class SlowEnd:
+    """Its thread takes a moment to end, as on a busy machine."""
+
+    def __del__(self) -> None:
+        time.sleep(0.05)
+
+
+def getaddrinfo(*args: Any, **kwargs: Any) -> Any:
+    here.slow = SlowEnd()
+    return resolve(*args, **kwargs)
+
+
+def main() -> None:
+    sys.modules["uvloop"] = None  # type: ignore[assignment]
+    socket.getaddrinfo = getaddrinfo
+    try:
+        tenure.connect("localhost:1", timeout=0.2)
+    except tenure.Unavailable:
+        print(len(sys._current_frames()))
