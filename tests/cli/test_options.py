@@ -35,8 +35,8 @@ def test_the_command_line_wins_over_the_environment_and_that_over_the_default() 
     assert parse((LEASE,), []).lease_time == 60.0
 
 
-@pytest.mark.parametrize(("text", "value"), [("1", True), ("yes", True), ("0", False), ("", None), ("OFF", False)])
-def test_a_switch_from_the_environment(text: str, value: bool | None) -> None:
+@pytest.mark.parametrize(("text", "value"), [("1", True), ("yes", True), ("0", False), ("", False), ("OFF", False)])
+def test_a_switch_from_the_environment(text: str, value: bool) -> None:
     assert parse((JSON,), [], {"TENURE_JSON": text}).json is value
 
 
@@ -50,9 +50,9 @@ def test_an_empty_variable_is_as_good_as_none() -> None:
         parse((CONNECT,), [], {"TENURE_CONNECT": ""})
 
 
-@pytest.mark.parametrize(("variable", "forced"), [("TENURE_FORCE", None), ("TENURE_REVOKE_FORCE", True)])
+@pytest.mark.parametrize(("variable", "forced"), [("TENURE_FORCE", False), ("TENURE_REVOKE_FORCE", True)])
 @pytest.mark.shows("I1")
-def test_what_lets_a_backup_be_replaced_frees_no_name_of_a_running_holder(variable: str, forced: bool | None) -> None:
+def test_what_lets_a_backup_be_replaced_frees_no_name_of_a_running_holder(variable: str, forced: bool) -> None:
     parser = Parser(prog="t")
     revoke.declare(parser)
     found = parser.finish(parser.parse_args(["nightly"]), {variable: "1", "TENURE_CONNECT": "127.0.0.1:7101"})

@@ -31,4 +31,4 @@ def main() -> None:
     try:
         tenure.connect("localhost:1", timeout=0.2)
     except tenure.Unavailable:
-        print(len(sys._current_frames()))
+        sys.stdout.write(f"{len(sys._current_frames())}\n")

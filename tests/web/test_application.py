@@ -122,10 +122,11 @@ def test_it_can_be_mounted_in_an_application(admin: tenure.Coordinator) -> None:
     asyncio.run(look())
 
 
-def test_the_command_says_where_its_page_is(tenure_group: NodeGroup, tmp_path: Path) -> None:
+@pytest.mark.parametrize("access", ["--insecure", "--viewer-password=secret"])
+def test_the_command_says_where_its_page_is(tenure_group: NodeGroup, tmp_path: Path, access: str) -> None:
     tenure_group.start()
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    process = start(["web", "--connect", tenure_group.endpoints, "--listen", address, "--insecure"], tmp_path)
+    process = start(["web", "--connect", tenure_group.endpoints, "--listen", address, access], tmp_path)
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == f"tenure: the page is http://{address}\n"

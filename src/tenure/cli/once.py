@@ -83,7 +83,7 @@ class _CommandGate(AsyncMigrationGate):
     """A gate whose migration is COMMAND."""
 
     def __init__(self, nodes: AsyncCoordinator, options: ElectionOptions, args: argparse.Namespace, signals: asyncio.Queue[int]) -> None:
-        super().__init__(nodes, options, allow_ephemeral=bool(args.allow_ephemeral))
+        super().__init__(nodes, options, allow_ephemeral=args.allow_ephemeral)
         self._args = args
         self._signals = signals
         # COMMAND's, once it has ended.
@@ -92,7 +92,7 @@ class _CommandGate(AsyncMigrationGate):
         self._notice = asyncio.ensure_future(self._say_who_runs())
 
     async def exit_status(self) -> int:
-        passing = asyncio.ensure_future(self._run(self._args.name, self._command, None, again=bool(self._args.again)))
+        passing = asyncio.ensure_future(self._run(self._args.name, self._command, None, again=self._args.again))
         self._ending.add_done_callback(lambda ending: ending.cancelled() or passing.cancel())
         await asyncio.wait({passing})
         self._notice.cancel()

@@ -103,7 +103,7 @@ class Parser(argparse.ArgumentParser):
                     f"give {option.flag} {option.metavar} or set {option.variable}; '{self.prog} --help' shows an example",
                 )
             else:
-                value = option.default
+                value = option.default if option.read else False
             setattr(found, option.dest, value)
         return found
 

@@ -38,7 +38,7 @@ def execute(args: argparse.Namespace) -> int:
 
     arguments.name(args.name)
     with open_coordinator(args, admin=True) as coordinator:
-        number = coordinator.revoke(args.name, args.slot, force=bool(args.force))
+        number = coordinator.revoke(args.name, args.slot, force=args.force)
     if args.json:
         emit_json({"name": args.name, "revoked": number})
     else:

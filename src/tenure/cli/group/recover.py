@@ -111,7 +111,7 @@ def _save(args: argparse.Namespace, survivor: Survivor) -> None:
 def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, directory: str) -> None:
     backup = survivor.backup
     report: dict[str, Any] = {
-        "done": bool(args.yes),
+        "done": args.yes,
         "found": {
             "index": backup.index,
             "last_term": survivor.last_term,

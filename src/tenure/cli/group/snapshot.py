@@ -158,7 +158,7 @@ def _save(args: argparse.Namespace) -> int:
     if os.path.exists(args.file) and not args.force:
         raise UsageError(f"{args.file} exists", "name another file, or add --force to replace it")
     with open_coordinator(args, admin=True) as coordinator:
-        data = fetch_backup(coordinator, any_node=bool(args.any_node), timeout_s=args.timeout)
+        data = fetch_backup(coordinator, any_node=args.any_node, timeout_s=args.timeout)
     backup = decode(data, "what the node sent")
     write_file(args.file, data)
     return _show(args, backup, len(data))
