@@ -26,12 +26,14 @@ __all__ = [
     "ElectionOptions",
     "FencedError",
     "Indeterminate",
+    "JobOptions",
     "LeaderElector",
     "LeaderGroupElector",
     "LeaderLatch",
     "Lease",
     "LeaseLost",
     "LeaseLostError",
+    "NotDone",
     "NotLeaderError",
     "Skipped",
     "StrategicLeaderElector",
@@ -41,6 +43,7 @@ __all__ = [
     "assert_leader",
     "connect",
     "current_lease",
+    "job",
     "join",
     "leader_only",
     "leader_scheduled",
@@ -78,7 +81,7 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
-    from tenure.jobs.schedule import leader_scheduled
+    from tenure.jobs import JobOptions, NotDone, job, leader_scheduled
     from tenure.strategic.elector import StrategicLeaderElector
 else:
     __getattr__ = lazy.loader(
@@ -91,7 +94,7 @@ else:
             "core.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions leader_only current_lease assert_leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
-            "jobs.schedule": "leader_scheduled",
+            "jobs": "job JobOptions NotDone leader_scheduled",
             "strategic.elector": "StrategicLeaderElector",
         },
     )

@@ -1,4 +1,4 @@
-"""The main loop of a script: run schedules, latches and supervisors until TERM or Ctrl-C.
+"""The main loop of a script: run jobs, schedules, latches and supervisors until TERM or Ctrl-C.
 
 This is the only place in the library that handles signals, and only while you call it.
 """
@@ -26,12 +26,12 @@ _LOOK_S: Final = 0.5
 def serve(*things: object) -> None:
     """Start ``things``, block until TERM or Ctrl-C, close them, and return.
 
-    Running work ends first, and its leases are released. No schedule begins another run meanwhile. Things are closed in reverse order, as
-    in a ``with`` block. Your own signal handlers are back by then, so a second TERM ends the program at once.
+    Running work ends first, and its leases are released. No job or schedule begins another run or item meanwhile. Things are closed in
+    reverse order. Your own signal handlers are back by then, so a second TERM ends the program at once.
 
     Args:
-        things: schedules, supervisors, and latches. Give a latch with its name, ``(latch, "name")``, or start it yourself. What you have
-            started already is only closed. So is a coordinator or an elector: put it first, and it closes last.
+        things: jobs, schedules, supervisors, and latches. Give a latch with its name, ``(latch, "name")``, or start it yourself. What you
+            have started already is only closed. So is a coordinator or an elector: put it first, and it closes last.
 
     Raises:
         UsageError: this is not the main thread, or a thing is of another kind, needs ``tenure.aio.serve``, or was started before
@@ -84,7 +84,7 @@ class _Steps:
         is_latch = isinstance(thing, (LeaderLatch, AsyncLeaderLatch))
         close = getattr(thing, "close", None)
         if isinstance(thing, type) or not callable(close) or (self._name and not is_latch):
-            raise UsageError(f"serve cannot run {type(given).__name__}", 'give schedules, supervisors, or (latch, "name")')
+            raise UsageError(f"serve cannot run {type(given).__name__}", 'give jobs, schedules, supervisors, or (latch, "name")')
         if is_latch and not self._name and not getattr(thing, "started", False):
             raise UsageError("serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first')
         if getattr(thing, "_started_in", None) not in (None, this_process()):

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from tenure.core import arguments
 from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
 from tenure.core.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
+from tenure.core.jobs.verbs import AsyncJobs, Jobs
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.members import AsyncMembers, Members
@@ -63,6 +64,11 @@ class Coordinator(CandidateVerbs):
     def records(self) -> Records:
         """Small replicated values that check who writes them."""
         return Records(self._backends)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The jobs of all processes: see their runs, answer a doubt, pause one."""
+        return Jobs(self)
 
     @property
     def schedules(self) -> Schedules:
@@ -368,6 +374,11 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     def records(self) -> AsyncRecords:
         """See ``Coordinator.records``."""
         return AsyncRecords(self._backends)
+
+    @property
+    def jobs(self) -> AsyncJobs:
+        """See ``Coordinator.jobs``."""
+        return AsyncJobs(self)
 
     @property
     def schedules(self) -> AsyncSchedules:

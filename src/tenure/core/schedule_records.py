@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError, VersionConflictError
+from tenure.core.jobs.ledger import Store
 from tenure.core.records import AsyncRecords, Records
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.core.values import Record
@@ -50,6 +51,11 @@ def _names(keys: Iterable[str]) -> list[str]:
 def at(ms: int) -> datetime:
     """A time in milliseconds since 1970, in UTC."""
     return EPOCH + timedelta(milliseconds=ms)
+
+
+def run_id(due_ms: int) -> str:
+    """The id of a job's run for this time."""
+    return at(due_ms).isoformat(timespec="milliseconds" if due_ms % 1000 else "seconds").replace("+00:00", "Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +119,9 @@ class RunLog:
         ]
         return json.dumps({"last": self.last_ms, "runs": runs}, separators=(",", ":")).encode()
 
-    def begin(self, due_ms: int, now_ms: int, node_id: str, token: int) -> RunLog:
+    def begin(self, due_ms: int, last_ms: int, now_ms: int, node_id: str, token: int) -> RunLog:
         run = ScheduledRun(at(due_ms), at(now_ms), None, "running", node_id, token)
-        return RunLog(max(due_ms, self.last_ms or 0), (run, *self.runs[: RUNS_KEPT - 1]))
+        return RunLog(max(last_ms, self.last_ms or 0), (run, *self.runs[: RUNS_KEPT - 1]))
 
     def left_out(self) -> RunLog:
         """The newest run does not begin after all."""
@@ -128,11 +134,13 @@ class RunLog:
 @dataclass(frozen=True, slots=True)
 class Control:
     """What operators want. ``resumed_ms``: earlier times are left out. ``run_after``: run once more if the run with this token is the
-    newest; 0: if there was none."""
+    newest; 0: if there was none. ``requested_ms``: when that was asked for. ``below``: lower versions of a job are paused."""
 
     paused: bool = False
     resumed_ms: int = 0
     run_after: int | None = None
+    requested_ms: int = 0
+    below: int = 0
 
     @classmethod
     def read(cls, name: str, record: Record | None) -> Control:
@@ -141,8 +149,9 @@ class Control:
         try:
             # A later release may add keys.
             found = json.loads(record.value)
-            run_after = found["run_after"]
-            return cls(bool(found["paused"]), int(found["resumed_ms"]), None if run_after is None else int(run_after))
+            run_after = None if found["run_after"] is None else int(found["run_after"])
+            later = int(found.get("requested_ms", 0)), int(found.get("below", 0))
+            return cls(bool(found["paused"]), int(found["resumed_ms"]), run_after, *later)
         except _UNREADABLE:
             raise _foreign(control_key(name)) from None
 
@@ -207,7 +216,18 @@ def _resume(control: Control, newest: Record | None, now_ms: int) -> Control:
 
 
 def _run_now(control: Control, newest: Record | None, now_ms: int) -> Control:
-    return replace(control, run_after=token_of(newest))
+    if control.requests(newest):
+        return control
+    return replace(control, run_after=token_of(newest), requested_ms=max(now_ms, control.requested_ms + 2))
+
+
+async def change_control(store: Store, name: str, change: Change) -> None:
+    while True:
+        newest, found = await store.get(log_key(name)), await store.get(control_key(name))
+        wanted = change(Control.read(name, found), newest, round(store.now() * 1000))
+        with contextlib.suppress(VersionConflictError):
+            await settled(store.records.put(control_key(name), wanted.encode(), expected_version=found.version if found else 0))
+            return
 
 
 async def _change(verbs: Schedules | AsyncSchedules, name: str, change: Change, timeout: arguments.Seconds | None) -> None:

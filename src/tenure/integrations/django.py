@@ -12,29 +12,31 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from tenure.core.coordinator import Coordinator
-from tenure.core.errors import CoordinationError
+from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.extras import extra
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import ActionFailed, LeaseLost, Skipped
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._workers import in_each_worker
+from tenure.jobs import decorator
+from tenure.jobs.decorator import Job
 from tenure.jobs.schedule import Schedule, leader_scheduled
 
 with extra("django"):
     from asgiref.sync import async_to_sync, iscoroutinefunction
     from django.conf import settings
     from django.core.management.base import BaseCommand, CommandError, CommandParser
-    from django.db import close_old_connections
+    from django.db import close_old_connections, connections
     from django.utils.module_loading import autodiscover_modules
 
-__all__ = ["LeaderCommand", "coordinator", "scheduled", "start_schedules", "with_schedules"]
+__all__ = ["LeaderCommand", "coordinator", "job", "scheduled", "start_schedules", "with_schedules"]
 
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
 
-_scheduled: list[Callable[[LeaderElector], Schedule]] = []
-_started: list[Schedule] = []
+_scheduled: list[Callable[[LeaderElector], Schedule | Job]] = []
+_started: list[Schedule | Job] = []
 
 
 @functools.cache
@@ -96,25 +98,52 @@ def scheduled(
     """
 
     def register(function: Callable[[datetime], object]) -> Callable[[datetime], object]:
-        call = async_to_sync(function) if iscoroutinefunction(function) else function
-
-        def run(due: datetime) -> object:
-            # A thread of Django's has to look after its connections itself.
-            close_old_connections()
-            try:
-                # The schedule reports a result that shows that the function has not run, such as a generator.
-                return call(due)
-            finally:
-                close_old_connections()
-
+        run = _with_connections(async_to_sync(function) if iscoroutinefunction(function) else function)
         _scheduled.append(lambda elector: leader_scheduled(elector, name, every=every, cron=cron, **options)(run))
         return function
 
     return register
 
 
+def job(name: str, *, each: Callable[..., Any] | None = None, **options: Any) -> Callable[[Callable[..., object]], Job]:
+    """``tenure.job`` with the project's coordinator. The workers that called ``start_schedules`` work on its runs.
+
+    Write it in ``schedules.py`` of an application. Any code of the project may import the job and call its ``submit``.
+    """
+    # A QuerySet is read while its connection is looked after.
+    page = None if each is None else _with_connections(lambda run, after: list(each(run, after)))
+
+    def register(function: Callable[..., object]) -> Job:
+        if iscoroutinefunction(function) or iscoroutinefunction(each):
+            raise UsageError(f"job {name!r} was given a coroutine function", "write it with def: Django's workers run it in a thread")
+        made = decorator.job(coordinator(), name, each=page, **options)(_with_connections(function))
+        _scheduled.append(lambda elector: made)
+        return made
+
+    return register
+
+
+def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
+    """A thread of Django's has to look after its connections itself."""
+
+    def look_after() -> None:
+        # A caller's transaction, such as that of a test, is not ours to end.
+        if not any(connection.in_atomic_block for connection in connections.all()):
+            close_old_connections()
+
+    def run(*args: object) -> object:
+        look_after()
+        try:
+            # The caller reports a result that shows that the function has not run, such as a generator.
+            return function(*args)
+        finally:
+            look_after()
+
+    return run
+
+
 def start_schedules() -> None:
-    """Start what ``scheduled`` has marked, in ``schedules.py`` of each application. Call it in ``wsgi.py``.
+    """Start what ``job`` and ``scheduled`` have marked, in ``schedules.py`` of each application. Call it in ``wsgi.py``.
 
     In the master process of gunicorn or uWSGI it starts nothing: each worker starts the schedules after the fork.
     When a worker exits, it waits for the functions that run.

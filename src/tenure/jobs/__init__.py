@@ -1,12 +1,28 @@
-"""Work that runs at certain times, in one process of many."""
+"""Work that one process of many does: jobs that are finished through kills, and functions that run at certain times."""
 
+from tenure.core.jobs.runs import Doubt, RunState
+from tenure.core.jobs.verbs import AsyncJobs, Jobs
 from tenure.core.schedule_records import ScheduledRun, ScheduleState
+from tenure.jobs.decorator import AsyncJob, Job, job
+from tenure.jobs.options import JobOptions
 from tenure.jobs.schedule import AsyncSchedule, Schedule, leader_scheduled
+from tenure.jobs.steps import AsyncRun, NotDone, Run
 
 __all__ = [
+    "AsyncJob",
+    "AsyncJobs",
+    "AsyncRun",
     "AsyncSchedule",
+    "Doubt",
+    "Job",
+    "JobOptions",
+    "Jobs",
+    "NotDone",
+    "Run",
+    "RunState",
     "Schedule",
     "ScheduleState",
     "ScheduledRun",
+    "job",
     "leader_scheduled",
 ]

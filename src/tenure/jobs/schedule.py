@@ -121,7 +121,7 @@ def leader_scheduled(
     return functools.partial(kind, elector, name, plan)
 
 
-class _ScheduleBase(ABC):
+class ScheduleBase(ABC):
     """The steps that both kinds of schedules share. ``function`` is the decorated function itself."""
 
     def __init__(self, elector: Any, name: str, plan: Plan, function: Callable[[datetime], Any]) -> None:
@@ -145,6 +145,18 @@ class _ScheduleBase(ABC):
         self._next_look = 0.0
         # The newest time that this process knows was run for. It still knows that when the raft group has forgotten.
         self._seen_ms: int | None = None
+        # The operators' record, if the time that is due is that of a request.
+        self._request: Record | None = None
+
+    def _now_ms(self) -> int:
+        return _now_ms()
+
+    def _time_of_request(self, control: Control, now_ms: int) -> int:
+        return now_ms
+
+    async def _prepare(self, due: int, request: Record | None, lease: context.AnyLease) -> None:
+        """Called before the time is written down. If it raises, the time is still due."""
+        return
 
     def _began_ms(self, number: int) -> int:
         began: float = self._elector._coordinator.history_began(number)
@@ -162,19 +174,21 @@ class _ScheduleBase(ABC):
 
     def _due(self, record: Record | None, control: Record | None, lease: context.AnyLease | None = None) -> int | None:
         """Return the time to run for, or None. ``lease``: the one to run under, if it is there already."""
-        due = self._scheduled(record, Control.read(self._full_name, control), lease)
+        wanted, now_ms, self._request = Control.read(self._full_name, control), self._now_ms(), None
+        due = self._scheduled(record, wanted, lease)
         if due is not None or control is None or not self._requested(record, control):
             return due
         if lease is not None and self._began_ms(control.version) != self._began_ms(lease.token):
             # It came with a backup, and may have been followed since.
             self._void = control.version
             return None
-        return _now_ms()
+        self._request = control
+        return self._time_of_request(wanted, now_ms)
 
     def _scheduled(self, record: Record | None, control: Control, lease: context.AnyLease | None) -> int | None:
         last = RunLog.read(self._full_name, self._newest(record)).last_ms
         self._saw(last)
-        now_ms = _now_ms()
+        now_ms = self._now_ms()
         if last is not None and last - now_ms > AHEAD_MS and last != self._ahead:
             self._ahead = last
             log.warning(
@@ -216,7 +230,10 @@ class _ScheduleBase(ABC):
         """Remember that the run is about to be written down, and return what to write."""
         newest = self._newest(record)
         self._writing[lease.token] = newest
-        return RunLog.read(self._full_name, newest).begin(due, _now_ms(), lease.node_id, lease.token)
+        now_ms = self._now_ms()
+        # The clock of whoever made a request may be ahead.
+        last_ms = due if self._request is None else min(due, now_ms)
+        return RunLog.read(self._full_name, newest).begin(due, last_ms, now_ms, lease.node_id, lease.token)
 
     def _after(self, result: RunResult[bool]) -> None:
         """Decide after a run when to look again."""
@@ -229,12 +246,12 @@ class _ScheduleBase(ABC):
             reason, cause = result.reason, result.cause
             log.warning("schedule.lost name=%s token=%d reason=%s cause=%r", self._full_name, result.token, reason, cause)
         if self._begun:
-            self._plan.ran(_now_ms())
+            self._plan.ran(self._now_ms())
         elif isinstance(result, LeaseLost):
-            self._plan.again(_now_ms(), RETRY_MS)
+            self._plan.again(self._now_ms(), RETRY_MS)
         elif isinstance(result, Skipped) and result.reason == "not_elected":
             # Nobody holds the name. The candidate whose turn it is may be dead, or may have no such schedule.
-            self._plan.again(_now_ms(), self._turn_ms)
+            self._plan.again(self._now_ms(), self._turn_ms)
         else:
             # The holder may be dead, or may use the name for something else. Look again whether somebody ran.
             self._sleep(held=isinstance(result, Skipped))
@@ -244,10 +261,10 @@ class _ScheduleBase(ABC):
             known = isinstance(error, CoordinationError)
             log.warning("schedule.retry name=%s error=%s", self._full_name, error, exc_info=None if known else error)
         share = int.from_bytes(entropy(4), "big") / 2**32
-        self._plan.sleep(_now_ms(), share, failed=held or error is not None)
+        self._plan.sleep(self._now_ms(), share, failed=held or error is not None)
 
     def _nap_s(self) -> float:
-        return min(self._plan.left_ms(_now_ms()) / 1000, NAP_S)
+        return min(self._plan.left_ms(self._now_ms()) / 1000, NAP_S)
 
     @abstractmethod
     async def _lead(self) -> RunResult[bool]:
@@ -275,7 +292,7 @@ class _ScheduleBase(ABC):
             self._next_look = now + self._coordinator.promises.poll_interval
             with contextlib.suppress(CoordinationError):
                 if self._requested(await self._get(self._key, ASIDE_S), await self._get(self._control_key, ASIDE_S)):
-                    self._plan.wake(_now_ms())
+                    self._plan.wake(self._now_ms())
             return
         self._begun = False
         try:
@@ -295,6 +312,7 @@ class _ScheduleBase(ABC):
         due = self._due(record, await self._get(self._control_key), lease)
         if due is None:
             return False
+        await self._prepare(due, self._request, lease)
         log = self._begin(due, record, lease)
         written = await self._put(log, lease, record)
         if self._forbids(record, await self._get(self._control_key)):
@@ -317,10 +335,10 @@ class _ScheduleBase(ABC):
     async def _end(self, log: RunLog, outcome: Outcome, lease: context.AnyLease, written: Record) -> None:
         # For people only, so a failure changes nothing.
         with contextlib.suppress(CoordinationError):
-            await self._put(log.end(_now_ms(), outcome), lease, written, ASIDE_S)
+            await self._put(log.end(self._now_ms(), outcome), lease, written, ASIDE_S)
 
 
-class Schedule(_ScheduleBase):
+class Schedule(ScheduleBase):
     """A thread that runs a function at certain times, made by ``leader_scheduled``. Use it in a ``with``, or call ``start`` and
     ``close``."""
 
@@ -342,7 +360,7 @@ class Schedule(_ScheduleBase):
     def start(self) -> None:
         """Start the schedule on a daemon thread, and return at once. Raises UsageError if it was started or closed before."""
         _refuse_started(self._thread is not None or self._closed.is_set())
-        self._plan.begin(_now_ms())
+        self._plan.begin(self._now_ms())
         self._started_in = this_process()
         self._thread = threading.Thread(target=self._run, name=f"tenure {self._full_name}", daemon=True)
         self._thread.start()
@@ -392,7 +410,7 @@ class Schedule(_ScheduleBase):
             raise refused
 
 
-class AsyncSchedule(_ScheduleBase):
+class AsyncSchedule(ScheduleBase):
     """A task that runs a coroutine function at certain times, made by ``leader_scheduled``. Use it in an ``async with``."""
 
     def __init__(
@@ -413,7 +431,7 @@ class AsyncSchedule(_ScheduleBase):
         """Start the schedule in a task of the running loop, and return at once. Raises UsageError if it was started or closed
         before."""
         _refuse_started(self._closing is not None)
-        self._plan.begin(_now_ms())
+        self._plan.begin(self._now_ms())
         self._closing = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._run(self._closing), name=f"tenure {self._full_name}")
 
@@ -441,7 +459,7 @@ class AsyncSchedule(_ScheduleBase):
 
     async def _run(self, closed: asyncio.Event) -> None:
         try:
-            while not await _set_within(closed, self._nap_s()):
+            while not await set_within(closed, self._nap_s()):
                 await self._step()
         except Exception:
             log.exception("schedule.ended name=%s", self._full_name)
@@ -461,7 +479,7 @@ class AsyncSchedule(_ScheduleBase):
         await work
 
 
-async def _set_within(event: asyncio.Event, seconds: float) -> bool:
+async def set_within(event: asyncio.Event, seconds: float) -> bool:
     # With a timeout of 0, ``wait_for`` does not look at the event.
     with contextlib.suppress(asyncio.TimeoutError):
         await asyncio.wait_for(event.wait(), seconds)

@@ -1,0 +1,34 @@
+"""Forgets runs that ended long ago, and the verdicts on their steps."""
+
+from __future__ import annotations
+
+from tenure.core.jobs.runs import Marker, Verdict
+from tenure.core.runtime.steps import settled
+from tenure.core.schedule_records import RUNS_KEPT
+from tenure.jobs.claim import Definition
+from tenure.jobs.options import seconds
+
+
+async def sweep(job: Definition) -> None:
+    """Delete what is older than ``keep``, unless an open run needs it. Of scheduled runs, keep the newest instead."""
+    ledger = job.ledger
+    before = ledger.now() - seconds(job.options.keep)
+    # Listed before the open runs: whatever run needs one of these exists by then.
+    markers = [marker for _, marker in await ledger.all(Marker, ledger.prefix("done"))]
+    verdicts = await ledger.all(Verdict, ledger.prefix("verdict"))
+    # Twice: a loop may set an item aside and end during one listing.
+    runs = [*await ledger.open_runs(), *await ledger.open_runs()] if markers or verdicts else []
+    births, ids = {run.birth for run in runs}, {run.id for run in runs}
+    scheduled = sorted((each for each in markers if each.due_ms is not None and each.parent is None), key=lambda each: each.due_ms or 0)
+    others = [each for each in markers if (each.due_ms is None or each.parent is not None) and each.at < before]
+    for marker in (*scheduled[:-RUNS_KEPT], *others):
+        if job.stopping.is_set():
+            return
+        if marker.birth not in births and marker.id not in ids:
+            async with ledger.holding(marker.id) as lease:
+                # Another process may have swept it, and the id may have run again.
+                if lease is not None and await ledger.marker(marker.id) == marker:
+                    await settled(ledger.records.delete(ledger.key("done", marker.id), lease=lease))
+    for key, verdict in verdicts:
+        if verdict.at < before and key.split("/")[3] not in births and not job.stopping.is_set():
+            await settled(ledger.records.delete(key))

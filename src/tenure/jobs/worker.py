@@ -1,0 +1,276 @@
+"""What one process does for one job: it submits the scheduled runs, finds work, and hands it to threads or tasks."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterable
+from datetime import datetime
+from typing import Any, Final
+
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.jobs.ledger import ID_MAX_CHARACTERS, slot
+from tenure.core.jobs.registry import About, register
+from tenure.core.jobs.runs import RunRecord, RunState, as_json
+from tenure.core.runtime.env import entropy
+from tenure.core.runtime.forks import this_process
+from tenure.core.schedule_records import RUNS_KEPT, Control, control_key, run_id
+from tenure.core.values import Record
+from tenure.electors.blocking import LeaderElector
+from tenure.electors.context import AnyLease
+from tenure.electors.options import ElectionOptions
+from tenure.electors.tasks import AsyncLeaderElector
+from tenure.jobs.claim import Definition
+from tenure.jobs.finder import Finder
+from tenure.jobs.options import seconds
+from tenure.jobs.schedule import AsyncSchedule, Schedule, ScheduleBase
+from tenure.jobs.sweep import sweep
+from tenure.jobs.times import Plan
+from tenure.jobs.tries import create_under, leases_of, ready_at, work
+
+log = logging.getLogger(__name__)
+
+ARGUMENTS_MAX_BYTES: Final = 16_384
+# So many missed times are submitted before the work on them begins.
+TIMES_AT_ONCE: Final = 20
+# Also a process that lives for a short time sweeps once.
+FIRST_SWEEP_S: Final = 60.0
+SWEEPS_PER_KEEP: Final = 24
+
+
+class _Times(ScheduleBase):
+    """A job's schedule. It submits the run before it writes down that the time is used, so no crash loses a time."""
+
+    worker: Worker
+
+    def _now_ms(self) -> int:
+        return round(self.worker._job.ledger.now() * 1000)
+
+    def _time_of_request(self, control: Control, now_ms: int) -> int:
+        # The same for every process, so that a request makes one run. It is never one of the job's own times.
+        return control.requested_ms + (self._plan.between(control.requested_ms - 1, control.requested_ms) is not None)
+
+    async def _prepare(self, due: int, request: Record | None, lease: AnyLease) -> None:
+        await self.worker._submit_time(due, request, lease)
+
+
+class _BlockingTimes(_Times, Schedule):
+    pass
+
+
+class _AsyncTimes(_Times, AsyncSchedule):
+    pass
+
+
+async def _nothing(due: datetime) -> None:
+    """The run was submitted already."""
+
+
+class Worker(ABC):
+    """The steps that both kinds of jobs share."""
+
+    def __init__(self, job: Definition, plan: Plan | None, resources: Iterable[str]) -> None:
+        self._job, self._ledger, self._plan = job, job.ledger, plan
+        self._finder = Finder(job)
+        # Jobs that share a resource queue for it, so that a busy one cannot starve the other.
+        self._queues = any(resources)
+        self._about: About | None = None
+        # The process that has started the job.
+        self._process: object = None
+        self._counting = threading.Lock()
+        self._busy = 0
+        self._next_request = -math.inf
+        self._next_sweep: float | None = None
+        self._unswept = 0
+        self._times: _Times | None = None
+        if plan is not None:
+            coordinator, options = job.ledger.coordinator, ElectionOptions(lease_time=job.options.lease_time, auto_extend=True)
+            self._times = (
+                _BlockingTimes(LeaderElector(coordinator, options), self.name, plan, lambda due: None)
+                if job.ledger.blocks
+                else _AsyncTimes(AsyncLeaderElector(coordinator, options), self.name, plan, _nothing)
+            )
+            self._times.worker = self
+
+    @property
+    def name(self) -> str:
+        return self._ledger.name
+
+    @property
+    def function(self) -> Callable[..., object]:
+        """The decorated function itself."""
+        return self._job.function
+
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._process is not None
+
+    @abstractmethod
+    def _spawn(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run ``steps`` in a thread or task that ``close`` waits for."""
+
+    @abstractmethod
+    def _wake(self) -> None:
+        """End the present or the next ``_nap``."""
+
+    @abstractmethod
+    async def _nap(self, limit_s: float) -> None: ...
+
+    def _stop_new_runs(self) -> None:
+        self._job.stopping.set()
+        if self._process is this_process():
+            self._wake()
+
+    def _begin(self) -> None:
+        if self.started or self._job.stopping.is_set():
+            raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
+        self._process = this_process()
+        self._spawn(self._serve)
+
+    # Submitting.
+
+    async def _register(self) -> None:
+        if self._about is None:
+            about = await register(self._ledger, About(self.name, "job", self._job.version))
+            if self._plan is not None:
+                # Times count from the job's first start in any process. So even its first time is caught up.
+                self._plan.begin(round(self._ledger.now() * 1000), round(about.since * 1000))
+            self._about = about
+
+    def _new_run(self, id: str, args: tuple[object, ...]) -> RunRecord:
+        slot(id)
+        if len(id) > ID_MAX_CHARACTERS:
+            raise UsageError(f"the id has {len(id)} characters", f"give at most {ID_MAX_CHARACTERS}")
+        checked = as_json(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+        return RunRecord(id, entropy(8).hex(), self._ledger.now(), self._job.version, checked)
+
+    async def _submit(self, run: RunRecord) -> bool:
+        ledger = self._ledger
+        await self._register()
+        if await ledger.ended(run) or not await ledger.create(ledger.key("open", run.id), run):
+            return False
+        await ledger.ring()
+        if self._process is this_process():
+            self._finder.add(run.id)
+            self._wake()
+        # Another run with this id may have ended just before the write. Then this one is deleted instead of run.
+        marker = await ledger.marker(run.id)
+        return marker is None or marker.birth == run.birth
+
+    async def _submit_time(self, due_ms: int, request: Record | None, lease: AnyLease) -> None:
+        run = self._new_run(run_id(due_ms), ())
+        run.due_ms, run.despite = due_ms, None if request is None else request.version
+        if await create_under(self._job, run, lease) is not None:
+            self._finder.add(run.id, first=request is not None)
+            self._unswept += 1
+
+    async def _run_here(self, id: str, args: tuple[object, ...]) -> RunState:
+        run = self._new_run(id, args)
+        # The leases come first, so that no other process takes the new run away.
+        async with leases_of(self._job, id) as leases:
+            await self._submit(run)
+            if leases is not None:
+                await work(self._job, leases, id)
+        found, marker = await self._ledger.run(id), await self._ledger.marker(id)
+        if not self.started and self._sweep_is_due():
+            await self._sweep()
+        return (marker if marker is not None and (found is None or marker.ends(found)) else found or run).shown(self.name)
+
+    # Working.
+
+    async def _serve(self) -> None:
+        job = self._job
+        while not job.stopping.is_set() and not self._ledger.coordinator.closed:
+            try:
+                await self._follow_times()
+                await self._finder.look()
+                self._hand_out()
+                soonest = min(self._finder.next_at - self._ledger.now(), self._times._nap_s() if self._times else math.inf)
+                await self._nap(min(max(soonest, 0.005), job.poll / 2))
+            except Exception as error:
+                self._complain(error)
+                await self._nap(seconds(job.options.poll))
+
+    def _complain(self, error: BaseException) -> None:
+        if not self._ledger.coordinator.closed:
+            log.warning("job.retry name=%s error=%s", self.name, error, exc_info=None if isinstance(error, CoordinationError) else error)
+
+    async def _follow_times(self) -> None:
+        await self._register()
+        times, now = self._times, self._ledger.coordinator.blocking.monotonic()
+        if times is None or (times._nap_s() > 0 and now < self._next_request):
+            return
+        self._next_request = now + self._job.poll
+        if self._job.version < Control.read(self.name, await self._ledger.get(control_key(self.name))).below:
+            times._sleep(held=True)
+            return
+        for _ in range(TIMES_AT_ONCE):
+            await times._step()
+            if times._nap_s() > 0 or self._job.stopping.is_set():
+                return
+
+    def _hand_out(self) -> None:
+        most = 1 if self._job.shared else self._job.options.at_once
+        for _ in range(min(most - self._busy, self._finder.waiting)):
+            self._spawn(self._drain)
+            with self._counting:
+                self._busy += 1
+        if self._sweep_is_due():
+            self._spawn(self._sweep)
+
+    async def _drain(self) -> None:
+        try:
+            while not self._job.stopping.is_set() and await self._work_on_next():
+                pass
+        except Exception as error:
+            self._complain(error)
+        finally:
+            with self._counting:
+                self._busy -= 1
+
+    async def _work_on_next(self, *, queue: bool = True) -> bool:
+        """Try one run. Returns whether it is worth trying another one now."""
+        job, ledger = self._job, self._ledger
+        if (id := self._finder.take()) is None:
+            return False
+        again: float | None = ledger.now() + job.poll / 2
+        try:
+            run = await ledger.run(id)
+            if run is not None and run.state in ("waiting", "in_doubt") and await ledger.answered(run):
+                run.state = "ready"
+            at = None if run is None else ready_at(job, run)
+            if at is None or at > ledger.now():
+                again = at
+                return True
+            if await job.paused(run):
+                return False
+            async with leases_of(job, id, min(job.poll, 1.0) if queue and self._queues else 0.0) as leases:
+                if leases is None:
+                    # If a shared name is taken, it is taken for all runs.
+                    return not job.shared
+                if not job.stopping.is_set():
+                    await work(job, leases, id)
+            run = await ledger.run(id)
+            # A run that is still ready was interrupted, and the cause may last.
+            again = None if run is None else again if (at := ready_at(job, run)) == 0 else at
+            return True
+        finally:
+            self._finder.give_back(id, again)
+
+    def _sweep_is_due(self) -> bool:
+        now, pause = self._ledger.now(), max(seconds(self._job.options.keep) / SWEEPS_PER_KEEP, self._job.poll)
+        if self._next_sweep is None:
+            self._next_sweep = now + min(pause, FIRST_SWEEP_S)
+        if now < self._next_sweep and self._unswept < RUNS_KEPT:
+            return False
+        self._next_sweep, self._unswept = now + pause, 0
+        return True
+
+    async def _sweep(self) -> None:
+        try:
+            await sweep(self._job)
+        except CoordinationError as error:
+            self._complain(error)

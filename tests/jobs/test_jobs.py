@@ -1,0 +1,249 @@
+"""Jobs at work: submitted and scheduled runs, loops, retries, resources, and the end of a process."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import uuid
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.records import Records
+from tenure.jobs import AsyncRun, Run
+from tests.jobs.support_jobs import DAY, QUICK, Service, only, pages, states
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def test_submitted_run_is_done_once_by_a_process_that_started_the_job(coordinator: tenure.Coordinator) -> None:
+    service = Service()
+
+    def charge(run: Run, who: str) -> None:
+        run.step("charge", lambda key: service.charge(who, key))
+
+    submitter, first, second = (tenure.job(coordinator, "job", options=QUICK)(charge) for _ in range(3))
+    people = [f"customer {number}@example.com" for number in range(30)]
+    with first, second:
+        assert all(submitter.submit(who, who) for who in people)
+        eventually(lambda: not states(coordinator), 20)
+        assert not submitter.submit(people[0], people[0])
+    assert service.effects == dict.fromkeys(people, 1)
+    assert {uuid.UUID(key).version for key in service.by_key} == {5}
+    assert sorted(run.id for run in coordinator.jobs.runs(state="done")) == sorted(people)
+
+
+def test_scheduled_runs_follow_each_other_without_gap_or_overlap(coordinator: tenure.Coordinator) -> None:
+    times: list[datetime] = []
+    alone = threading.Lock()
+
+    def note(run: Run) -> None:
+        assert run.due is not None
+        assert alone.acquire(blocking=False)
+        assert tenure.assert_leader("job") is not run.lease
+        times.append(run.due)
+        alone.release()
+
+    first, second = (tenure.job(coordinator, "job", every=0.1, options=replace(QUICK, tries=1))(note) for _ in range(2))
+    with first, second:
+        eventually(lambda: len(times) >= 5, 20)
+    assert sorted(times)[:3] == [min(times) + timedelta(seconds=0.1) * number for number in range(3)]
+    assert len(set(times)) == len(times)
+    assert "failed" not in states(coordinator).values()
+
+
+def test_item_with_one_step_takes_three_writes_of_one_small_record(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written: list[tuple[str, int]] = []
+    put = Records.put
+
+    def counted(self: Records, key: str, value: bytes, **options: Any) -> Any:
+        written.append((key, len(value)))
+        return put(self, key, value, **options)
+
+    monkeypatch.setattr(Records, "put", counted)
+    job = tenure.job(coordinator, "job", each=pages(range(200), 50))(lambda run, item: run.step("charge", str))
+    assert job.run("night").state == "done"
+    assert [key for key, _ in written].count("job/open/job/night") == 2 + 3 * 200
+    assert len(written) < 3 * 200 + 10
+    assert max(size for _, size in written) < 800
+
+
+def test_error_is_retried_until_the_tries_are_used_up_and_retry_begins_anew(coordinator: tenure.Coordinator) -> None:
+    calls: list[str] = []
+
+    @tenure.job(coordinator, "job", options=replace(QUICK, tries=3))
+    def job(run: Run) -> None:
+        run.step("first", calls.append)
+        calls.append("outside")
+        if len(calls) < 5:
+            raise OSError("no route")
+
+    with job:
+        job.submit("a")
+        eventually(lambda: only(coordinator).state == "failed", 20)
+        assert (only(coordinator).error, only(coordinator).tries) == ("OSError: no route", 3)
+        coordinator.jobs.retry("job", "a")
+        eventually(lambda: not states(coordinator), 20)
+    assert calls[1:] == ["outside"] * 4
+
+
+def test_item_that_fails_is_set_aside_with_its_keys_and_the_loop_goes_on(coordinator: tenure.Coordinator) -> None:
+    service, keys = Service(), []
+
+    def charge(item: int, key: str) -> str:
+        keys.append(key)
+        if len(keys) == 2:
+            raise tenure.NotDone("refused")
+        return service.charge(item, key)
+
+    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), options=QUICK)(
+        lambda run, item: run.step("charge", lambda key: charge(item, key))
+    )
+    assert job.run("night").state == "done"
+    assert states(coordinator) == {"night:2": "waiting"}
+    with job:
+        eventually(lambda: not states(coordinator), 20)
+    assert service.effects == {1: 1, 2: 1, 3: 1}
+    assert keys[3] == keys[1]
+
+
+def test_loop_backs_off_after_ten_failures_in_a_row(coordinator: tenure.Coordinator) -> None:
+    state = tenure.job(coordinator, "job", each=pages(range(100)))(lambda run, item: 1 / 0).run("night")
+    assert (state.state, state.after) == ("waiting", 9)
+    assert len(states(coordinator)) == 11
+
+
+@pytest.mark.parametrize("page", [[2, 1], [1, 1], [1, "2"], [1.5], "ab"])
+def test_items_that_do_not_rise_fail_the_run(tenure_local: tenure.Coordinator, page: Any) -> None:
+    state = tenure.job(tenure_local, "job", each=lambda run, after: page)(lambda run, item: None).run("night")
+    assert state.state == "failed"
+    assert "each=" in str(state.error)
+
+
+def test_jobs_that_share_a_resource_take_turns_with_rising_tokens(coordinator: tenure.Coordinator) -> None:
+    tokens: list[int] = []
+
+    def write(run: Run) -> None:
+        tokens.append(tenure.assert_leader("rows").token)
+        coordinator.records.get("anything")
+        tokens.append(tenure.assert_leader("rows").token)
+
+    jobs = [tenure.job(coordinator, name, resources=["rows", name], options=QUICK)(write) for name in ("job", "other")]
+    for job in jobs:
+        for number in range(10):
+            job.submit(str(number))
+    with jobs[0], jobs[1]:
+        eventually(lambda: not list(coordinator.jobs.runs()), 20)
+    assert tokens == sorted(tokens)
+    assert len(set(tokens)) == 20
+
+
+def test_close_stops_a_loop_after_its_present_item_and_leaves_no_doubt(coordinator: tenure.Coordinator) -> None:
+    service, inside, go_on = Service(), threading.Event(), threading.Event()
+
+    def charge(item: int, key: str) -> str:
+        inside.set()
+        assert go_on.wait(20)
+        return service.charge(item, key)
+
+    def bill(run: Run, item: int) -> None:
+        run.step("charge", lambda key: charge(item, key))
+        run.step("mail", lambda key: service.charge(-item, key))
+
+    job, successor = (tenure.job(coordinator, "job", each=pages([1, 2, 3]))(bill) for _ in range(2))
+    with job:
+        job.submit("night")
+        assert inside.wait(20)
+        assert only(coordinator).state == "running"
+        job._stop_new_runs()
+        go_on.set()
+    left = only(coordinator)
+    assert (left.state, left.after, left.tries, service.effects) == ("ready", 1, 0, {1: 1, -1: 1})
+    assert successor.run("night").state == "done"
+    assert set(service.effects.values()) == {1}
+
+
+@pytest.mark.parametrize(("verb", "state"), [("pause", "ready"), ("cancel", "cancelled")])
+def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, verb: str, state: str) -> None:
+    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], options=QUICK)
+    def endless(run: Run, item: int) -> None:
+        if item == 3:
+            coordinator.jobs.pause("job") if verb == "pause" else coordinator.jobs.cancel("job", "night")
+
+    stopped = endless.run("night")
+    assert stopped.state == state
+    assert endless.run("night") == stopped
+    assert states(coordinator) == ({"night": "ready"} if verb == "pause" else {})
+
+
+def test_asyncio_job_makes_the_same_decisions(coordinator: tenure.Coordinator) -> None:
+    service, failed = Service(knows_keys=True), set()
+
+    async def charge(name: str, item: int, key: str) -> str:
+        result = service.charge((name, item), key)
+        if item == 2 and name not in failed:
+            failed.add(name)
+            raise TimeoutError
+        return result
+
+    async def items(run: AsyncRun, after: int | None) -> list[int]:
+        return pages([1, 2, 3])(run, after)
+
+    @tenure.aio.job(coordinator, "job", each=items, resources=["rows"], options=QUICK)
+    async def job(run: AsyncRun, item: int) -> None:
+        assert await run.step("charge", lambda key: charge("charge", item, key), key_lasts=DAY) == f"charge-{'charge', item}"
+        await run.step("mail", lambda key: charge("mail", item, key))
+
+    async def main() -> None:
+        jobs = coordinator.aio.jobs
+        async with job:
+            assert await job.submit("night")
+            await asyncio.to_thread(eventually, lambda: states(coordinator) == {"night:2": "in_doubt"}, 20)
+            (run,) = await jobs.runs("job")
+            await jobs.resolve("job", run.id, done=True)
+            await asyncio.to_thread(eventually, lambda: not states(coordinator), 20)
+            assert (await job.run("night")).state == "done"
+
+    asyncio.run(main())
+    assert list(service.effects.values()) == [1] * 6
+
+
+def test_asyncio_steps_side_by_side_fail_the_run(tenure_local: tenure.Coordinator) -> None:
+    @tenure.aio.job(tenure_local, "job")
+    async def job(run: AsyncRun) -> None:
+        await asyncio.gather(*(run.step(name, lambda key: asyncio.sleep(0)) for name in "ab"))
+
+    state = asyncio.run(job.run("a"))
+    assert (state.state, state.error) == ("failed", "step 'b' began during another step: take one step after the other")
+
+
+async def _coroutine(*_: object) -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda c: tenure.job(c, "a/b"),
+        lambda c: tenure.job(c, "job", resources="rows"),
+        lambda c: tenure.job(c, "job", version=0),
+        lambda c: tenure.job(c, "job", every=1, cron="@daily"),
+        lambda c: tenure.job(c, "job")(_coroutine),
+        lambda c: tenure.aio.job(c, "job")(only),  # type: ignore[arg-type]
+        lambda c: tenure.job(c, "job")(print).submit(17),  # type: ignore[arg-type]
+        lambda c: tenure.job(c, "job")(print).submit("a", object()),
+        lambda c: tenure.JobOptions(backoff=(5, 1)),
+        lambda c: tenure.JobOptions(tries=0),
+        lambda c: c.jobs.retry("job", "unknown"),
+        lambda c: c.jobs.runs(state="stuck"),
+    ],
+)
+def test_bad_argument_is_refused(tenure_local: tenure.Coordinator, mistake: Any) -> None:
+    with pytest.raises(tenure.UsageError):
+        mistake(tenure_local)
