@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import subprocess
 import sys
@@ -269,6 +270,45 @@ def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
             scheduler.shutdown()
 
 
+@pytest.mark.shows("J15", "J16")
+@pytest.mark.parametrize("trouble", ["store", "pause"])
+@pytest.mark.parametrize("kind", ["BackgroundScheduler", "AsyncIOScheduler"])
+def test_long_job_holds_up_no_other_after_a_short_trouble(kind: str, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tenure.integrations import apscheduler
+
+    may_end = threading.Event()
+    ran: list[int] = []
+
+    def broken(now: object) -> None:
+        monkeypatch.undo()
+        raise OSError("no connection")
+
+    async def main() -> None:
+        scheduler = getattr(apscheduler, kind)(coordinator=coordinator, refresh=0.02)
+        scheduler.add_job(may_end.wait, args=[20], id="slow")
+        scheduler.add_job(ran.append, "interval", seconds=0.02, args=[1], id="quick")
+        scheduler.start()
+        try:
+            await asyncio.to_thread(eventually, lambda: ran, 5.0, "both jobs run")
+            if trouble == "store":
+                monkeypatch.setattr(scheduler._jobstores["default"], "get_due_jobs", broken)
+            else:
+                scheduler.pause()
+                scheduler.resume()
+            ran.clear()
+            await asyncio.to_thread(eventually, lambda: len(ran) > 5, 5.0, "the quick job goes on")
+            scheduler.pause()
+            assert not scheduler.is_leader
+            may_end.set()
+            assert await coordinator.aio.acquire("apscheduler", wait_time=5) is not None
+        finally:
+            may_end.set()
+            scheduler.shutdown()
+
+    with tenure.local() as coordinator:
+        asyncio.run(main())
+
+
 def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
@@ -289,3 +329,54 @@ def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeyp
 
 def test_the_program_of_the_page_runs(tenure_group: NodeGroup, tmp_path: Path) -> None:
     assert run_page("docs/integrations/apscheduler.md", tenure_group, tmp_path).count("report written\n") >= 2
+
+
+def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tenure.integrations import apscheduler
+
+    with tenure.local() as coordinator:
+        scheduler = apscheduler.BackgroundScheduler(coordinator=coordinator, refresh=0.05)
+        scheduler.add_jobstore("sqlalchemy", "shared", url=f"sqlite:///{tmp_path}/jobs.sqlite")
+        for store in ("default", "shared"):
+            scheduler.add_job("os:getpid", "interval", seconds=0.05, id="job", jobstore=store)
+        scheduler.start()
+        eventually(lambda: len(list(coordinator.records.list())) == 2, 10.0, "both have run")
+        scheduler.remove_all_jobs()
+        monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
+        # Other processes still have their copies of the job in memory.
+        eventually(lambda: len(list(coordinator.records.list())) == 1, 5.0, "the record of the shared job is gone")
+        scheduler.shutdown()
+
+
+FORKED = """
+import os, sys, time, tenure
+from tenure.integrations.apscheduler import BackgroundScheduler
+
+scheduler = BackgroundScheduler(coordinator=tenure.connect(sys.argv[1]))
+scheduler.start()
+while not scheduler.is_leader:
+    time.sleep(0.01)
+if not os.fork():
+    scheduler.shutdown()
+    print("the worker has stopped")
+    sys.exit()
+os.wait()
+print(scheduler.is_leader)
+scheduler.shutdown()
+"""
+
+
+@pytest.mark.shows("J15")
+def test_forked_worker_can_shut_down_the_scheduler_of_its_master(tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    printed = subprocess.check_output([sys.executable, "-c", FORKED, tenure_group.endpoints], env=environ(), text=True, timeout=30)
+    assert printed == "the worker has stopped\nTrue\n"
+
+
+def test_apscheduler_without_the_hook_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every process would hand out the jobs."""
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    monkeypatch.delattr("apscheduler.schedulers.base.BaseScheduler._process_jobs")
+    with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match="release of APScheduler"):
+        BackgroundScheduler(coordinator=coordinator)

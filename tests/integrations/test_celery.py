@@ -242,11 +242,37 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
     assert log.read_text().count(": None") == 40 - len(times)
 
 
-@pytest.mark.shows("J21")
-def test_retry_of_the_pages_task_runs(tenure_group: NodeGroup) -> None:
+# The first try fails. The retry ends only when the test lets it.
+FAILS_ONCE = """\
+    import os, threading
+    if not rebuild_index.request.retries:
+        raise OSError
+    print("the retry began")
+    while not os.path.exists("may-end"):
+        threading.Event().wait(0.02)
+    return f"""
+# What the page advises if you need ``min_lease_time``.
+WITH_MINIMUM = {"wait_time=0": "wait_time=0, min_lease_time=1", "retry_backoff=True": "retry_backoff=1, retry_jitter=False"}
+
+
+@pytest.mark.shows("J18", "J21")
+@pytest.mark.parametrize("changes", [{}, pytest.param(WITH_MINIMUM, marks=pytest.mark.long)], ids=["page", "min_lease_time"])
+def test_retry_of_the_pages_task_runs_and_ends_before_its_worker(changes: dict[str, str], tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
-    program = examples("docs/integrations/celery.md")["tasks"].replace(next(iter(SLOWLY)), tenure_group.endpoints)
-    assert "autoretry_for=(OSError" in program
-    program = program.replace("    return f", "    if not rebuild_index.request.retries: raise OSError\n    return f")
-    command = [sys.executable, "-c", program + "\nprint(rebuild_index.apply().get())"]
-    assert subprocess.check_output(command, env=environ(), text=True, timeout=60).startswith("rebuilt under token")
+    (tmp_path / "messages").mkdir()
+    (tmp_path / "app.py").write_text(WORKERS)
+    program = examples("docs/integrations/celery.md")["tasks"]
+    for part, instead in {next(iter(SLOWLY)): tenure_group.endpoints, "    return f": FAILS_ONCE, **changes}.items():
+        assert part in program
+        program = program.replace(part, instead)
+    (tmp_path / "tasks.py").write_text(program)
+    with Reader(tmp_path, ports_of(tenure_group), PYTHONUNBUFFERED="1") as reader, tenure.connect(tenure_group.endpoints) as coordinator:
+        worker = reader.start("celery -A app call tasks.rebuild_index && exec celery -A app worker -c 2 -l info")
+        eventually(lambda: "the retry began" in worker.printed(), 30.0, "the retry runs")
+        worker.process.terminate()
+        eventually(lambda: "Warm shutdown" in worker.printed(), 10.0, "the worker stops")
+        with coordinator.watch("rebuild-index") as changes_of_name:
+            assert coordinator.state("rebuild-index").leader is not None
+            (tmp_path / "may-end").touch()
+            assert getattr(next(changes_of_name), "reason", "") == "completed"
+        assert worker.process.wait(30) == 0

@@ -206,3 +206,61 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
     assert [line[:2] for line in lines] == [[word, due] for due in times for word in ("began", "ended")], log.read_text()
     with tenure.connect(tenure_group.endpoints) as coordinator:
         assert coordinator.state("held").leader is None
+
+
+OWN_LIFESPAN = """
+import contextlib, os, threading
+from starlette.applications import Starlette
+from starlette.testclient import TestClient
+from tenure.integrations.django import with_schedules
+import django; django.setup()
+
+def running():
+    return "tenure expire-carts" in [thread.name for thread in threading.enumerate()]
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    print("startup", running())
+    yield {"pool": "open"}
+    print("shutdown", running())
+
+with TestClient(with_schedules(Starlette(lifespan=lifespan))) as client:
+    print(client.app_state, running())
+"""
+
+
+@pytest.mark.shows("J15")
+def test_lifespan_of_the_application_runs_around_the_schedules(project: Path, tenure_group: NodeGroup) -> None:
+    pytest.importorskip("starlette")
+    pytest.importorskip("httpx")
+    tenure_group.start()
+    (project / "own.py").write_text(OWN_LIFESPAN)
+    printed, complaint = start(project, tenure_group.endpoints, "own").communicate(timeout=30)
+    assert printed.replace("carts expired\n", "") == "startup False\n{'pool': 'open'} True\nshutdown False\n", complaint
+
+
+IN_A_MASTER = """
+import sys, types
+sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: 0)
+"""
+WITHOUT_THE_HOOK = "from gunicorn.arbiter import Arbiter; del Arbiter.spawn_worker\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "every", "complaint"),
+    [(IN_A_MASTER, "every=0", "every"), (WITHOUT_THE_HOOK, "every=1", "release of gunicorn")],
+    ids=["bad-argument", "hook-is-gone"],
+)
+def test_schedules_that_would_never_start_are_refused_at_import(before: str, every: str, complaint: str, project: Path) -> None:
+    (project / "wsgi.py").write_text(before + FILES["wsgi"])
+    (project / "shop" / "schedules.py").write_text(FILES["schedules"].replace("every=1", every))
+    error = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
+    assert "UsageError" in error
+    assert complaint in error
+
+
+def test_setting_of_none_is_not_set(project: Path, tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    (project / "settings.py").write_text(SETTINGS + 'TENURE = {"CONNECT": None, "SECRET_FILE": None}')
+    printed, complaint = start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)
+    assert printed == "stock imported\n", complaint

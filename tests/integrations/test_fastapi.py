@@ -175,3 +175,30 @@ def test_the_lease_carries_the_url_also_with_options() -> None:
             assert (await app.state.tenure.coordinator.state("prices")).leader.node_id == "http://web-1"
 
     asyncio.run(main())
+
+
+@pytest.mark.shows("J9")
+def test_pause_after_failed_work_grows(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    from tenure.integrations import starlette
+
+    errors = [OSError() for _ in range(3)]
+
+    async def work() -> None:
+        if errors:
+            raise errors.pop()
+
+    async def main() -> None:
+        async with tenure.aio.local() as coordinator:
+            await starlette.Leadership(coordinator).lead("prices", work, tenure.ElectionOptions())
+
+    monkeypatch.setattr(starlette, "PAUSE_S", 0.01)
+    asyncio.run(main())
+    assert [line.rpartition("=")[2] for line in caplog.messages if "work_raised" in line] == ["0.01", "0.02", "0.04"]
+
+
+@pytest.mark.parametrize("work", [{"prices": status}, {"prices": "refresh"}, {"": None}], ids=["def", "text", "name"])
+def test_work_that_could_never_run_is_refused(work: Any) -> None:
+    from tenure.integrations.starlette import lifespan
+
+    with pytest.raises(tenure.UsageError):
+        lifespan(NODES, work)

@@ -42,6 +42,7 @@ class RunClaims:
     def __init__(self, records: Records, name: str) -> None:
         self._records = records
         self._name = name
+        self._shared = f"{name}/shared/"
         # By key: claims that may be written, and whose runs were not handed out.
         self._unused: dict[str, Claim] = {}
         self._writing = threading.Lock()
@@ -53,7 +54,7 @@ class RunClaims:
             added: when this process added or changed the job, if each process has a copy of its own.
         """
         job = copy_of(job)
-        key, found = self._key(store, job.id), job.next_run_time
+        key, found = self._key(store, job.id, shared=added is None), job.next_run_time
         with self._writing:
             record = self._records.get(key, timeout=TIMEOUT_S)
             before = None if record is None else record.value
@@ -99,14 +100,24 @@ class RunClaims:
         with suppress(CoordinationError):
             self._write(claim.key, None, lease)
 
+    def sweep(self, before: float, lease: Lease) -> None:
+        """Delete the records of shared jobs that were last handed out before that time. Any process may have removed such a job.
+
+        Call it after a complete round. Then the job stores know these runs, too.
+        """
+        with suppress(CoordinationError):
+            for key, record in self._records.list(self._shared):
+                if float(record.value.split()[1]) < before:
+                    self._records.delete(key, lease=lease, expected_version=record.version)
+
     def _write(self, key: str, value: bytes | None, lease: Lease) -> None:
         if value is None:
             self._records.delete(key, lease=lease, timeout=TIMEOUT_S)
         else:
             self._records.put(key, value, lease=lease, timeout=TIMEOUT_S)
 
-    def _key(self, store: str, job_id: str) -> str:
-        return f"{self._name}/{sha256(f'{store}/{job_id}'.encode()).hexdigest()[:32]}"
+    def _key(self, store: str, job_id: str, *, shared: bool) -> str:
+        return (self._shared if shared else f"{self._name}/") + sha256(f"{store}/{job_id}".encode()).hexdigest()[:32]
 
 
 def copy_of(job: Any) -> Any:

@@ -9,12 +9,17 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from tenure.core.errors import UsageError
+
 
 def in_each_worker(start: Callable[[], object]) -> None:
     """Call ``start`` now. In the master process of uWSGI or gunicorn, call it in each worker instead.
 
     A thread of the master may hold a lock while the master forks. The worker would wait for that lock for ever.
     """
+    for module, kind, function in (("gunicorn.app.base", "BaseApplication", "wsgi"), ("gunicorn.arbiter", "Arbiter", "spawn_worker")):
+        if module in sys.modules and not hasattr(getattr(sys.modules[module], kind, None), function):
+            raise UsageError("tenure does not know this release of gunicorn", "update tenure, or install an older gunicorn")
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
         _after_fork_of_uwsgi(uwsgi, start)

@@ -22,6 +22,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.forks import this_process
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
@@ -32,7 +33,7 @@ with extra("apscheduler"):
     from apscheduler.jobstores.memory import MemoryJobStore
     from apscheduler.schedulers.asyncio import AsyncIOScheduler as _AsyncIOScheduler
     from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
-    from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
+    from apscheduler.schedulers.base import STATE_PAUSED, STATE_RUNNING, BaseScheduler
     from apscheduler.schedulers.blocking import BlockingScheduler as _BlockingScheduler
 
 __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
@@ -45,6 +46,8 @@ DEFAULT_GRACE_S: Final = 1
 FAILOVER_S: Final = 60.0
 # How often a leader that steps down looks whether its jobs have ended.
 LOOK_S: Final = 0.02
+# How often the leader deletes old records, and how old these are at least.
+SWEEP_S: Final = 600.0
 
 # Gets a job, the alias of its store, the time and the lease. None: the job waits for the next round.
 Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], Claim | None]
@@ -71,6 +74,8 @@ class _LeaderMixin(BaseScheduler):
         **kwargs: Any,
     ) -> None:
         arguments.name(leader_name, "leader_name")
+        if not hasattr(BaseScheduler, "_process_jobs"):
+            raise UsageError("tenure does not know this release of APScheduler", "update tenure, or install an older APScheduler 3")
         self._coordinator = coordinator
         self._leader_name = leader_name
         # The latch checks the options.
@@ -78,13 +83,13 @@ class _LeaderMixin(BaseScheduler):
         require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)
-        # There is a latch while the scheduler runs and is not paused. The lock is reentrant for ``shutdown`` in a signal handler.
+        # There is a latch while the scheduler or its last jobs run. The lock is reentrant for ``shutdown`` in a signal handler.
         self._latch: LeaderLatch | None = None
         self._latch_lock = threading.RLock()
         self._closing: LeaderLatch | None = None
         # APScheduler alone would have handed out at once what became due after this time.
         self._on_time_since = 0.0
-        self._stepped_down = -math.inf
+        self._stepped_down = self._complained = self._swept = -math.inf
         # By store and id: when a job in memory was added or changed.
         self._added: dict[tuple[str, str], float] = {}
         super().__init__(*args, **kwargs)
@@ -116,15 +121,18 @@ class _LeaderMixin(BaseScheduler):
     def _note_state(self, event: Any) -> None:
         self._on_time_since = _now()
         if self.state != STATE_RUNNING:
-            self._leave()
+            self._stand()
 
     def _lease(self) -> Lease | None:
         latch = self._latch
-        return None if latch is None else latch.lease
+        return None if latch is None or self.state != STATE_RUNNING else latch.lease
 
     def _stand(self) -> Lease | None:
         """Take part in the election if this scheduler can hand out jobs. Returns the lease if it leads."""
         with self._latch_lock:
+            if self.state == STATE_PAUSED and self._latch is not None and self._latch.is_leader and self._busy():
+                # Nobody else can lead before these jobs end, so ``resume`` may go on at once.
+                return None
             # While the interpreter exits, thread pools take no more work.
             if self.state != STATE_RUNNING or getattr(threading, "_SHUTTING_DOWN", False):
                 self._leave()
@@ -137,10 +145,11 @@ class _LeaderMixin(BaseScheduler):
     def _leave(self) -> None:
         """Hand out no more jobs. The name is released in the background, after ``_finish``."""
         with self._latch_lock:
-            latch, self._latch = self._latch, None
-            if latch is not None:
-                self._closing = latch
-                latch._begin_close()
+            latch, self._latch = self._latch or self._closing, None
+            # A forked child leaves the latch to its parent.
+            self._closing = latch if latch is not None and latch._process is this_process() else None
+            if self._closing is not None and not self._closing._closed:
+                self._closing._begin_close()
 
     def _leave_and_wait(self) -> None:
         """``_leave``, and wait for the release unless jobs still run."""
@@ -163,7 +172,8 @@ class _LeaderMixin(BaseScheduler):
             pass
 
     def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> Claim:
-        return self._claims.claim(job, alias, now, lease, self._added.get((alias, job.id)))
+        added = self._added.get((alias, job.id), math.inf) if self._in_memory(alias) else None
+        return self._claims.claim(job, alias, now, lease, added)
 
     def _forget(self, claim: Claim, lease: Lease) -> None:
         self._claims.forget(claim, lease)
@@ -174,7 +184,7 @@ class _LeaderMixin(BaseScheduler):
     def _round(self, lease: Lease | None, claim: Claimer) -> float | None:
         """Run APScheduler's own round, if this process leads. Returns the seconds until the next one."""
         if lease is None:
-            return self._refresh if self.state == STATE_RUNNING else None
+            return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
         began, view = _now(), _Round(self, lease, claim)
         wait: float | None = None
         try:
@@ -185,13 +195,29 @@ class _LeaderMixin(BaseScheduler):
             log.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
         elif view.failure is None:
             self._on_time_since = began
-        # If all processes have the same fault, they must not pass the name around all the time.
-        if view.failure is not None and abs(began - self._stepped_down) > self.jobstore_retry_interval:
-            log.error("apscheduler.steps_down name=%s", self._leader_name, exc_info=view.failure)
-            self._stepped_down = began
-            self._leave()
+            self._sweep(began, lease)
+        if view.failure is not None and self._steps_down(view.failure, began):
             return 0.0
         return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
+
+    def _steps_down(self, failure: Exception, now: float) -> bool:
+        if abs(now - self._complained) > self.jobstore_retry_interval:
+            self._complained = now
+            log.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
+        # Running jobs keep the name anyway. And if all processes have the same fault, they must not pass the name around all the time.
+        if self._busy() or abs(now - self._stepped_down) <= self.jobstore_retry_interval:
+            return False
+        log.warning("apscheduler.steps_down name=%s", self._leader_name)
+        self._stepped_down = now
+        self._leave()
+        return True
+
+    def _sweep(self, now: float, lease: Lease) -> None:
+        """The nodes keep a limited number of records. Beyond it, no new job would run."""
+        if abs(now - self._swept) > SWEEP_S and self._lease() is lease:
+            self._swept = now
+            with suppress(RuntimeError):
+                threading.Thread(target=self._claims.sweep, args=(now - SWEEP_S, lease), name="tenure-sweep", daemon=True).start()
 
 
 class _View:
@@ -240,7 +266,7 @@ class _Round(_View):
         """Claims each job only when its turn has come, so that a kill loses one run at most."""
         scheduler = self._scheduler
         for job in jobs:
-            if self.postponed is not None or scheduler.state != STATE_RUNNING or scheduler._lease() is not self._held:
+            if self.postponed is not None or scheduler._lease() is not self._held:
                 return
             try:
                 claim = self._claimer(job, alias, now, self._held)
@@ -330,7 +356,10 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
     def _process_jobs(self) -> float | None:
         """Claims the due jobs on a thread. That wakes the scheduler up again, and the round runs on the loop."""
         claiming = self._claiming
-        if claiming is None and self.state == STATE_RUNNING:
+        if claiming is None and self.state != STATE_RUNNING:
+            self._stand()
+            return self._round(None, self._claim)
+        if claiming is None:
             self._claiming = self._claim_thread.submit(self._claim_all)
             self._claiming.add_done_callback(self._wake)
         if claiming is None or not claiming.done():

@@ -6,10 +6,10 @@ import argparse
 import asyncio
 import functools
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
@@ -35,6 +35,11 @@ __all__ = ["LeaderCommand", "coordinator", "job", "scheduled", "start_schedules"
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
 
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+Application: TypeAlias = Callable[..., Awaitable[None]]
+
 _scheduled: list[Callable[[LeaderElector], Schedule | Job]] = []
 _started: list[Schedule | Job] = []
 
@@ -46,7 +51,8 @@ def coordinator() -> Coordinator:
     ``settings.TENURE`` has the options of the command line by their names, such as ``{"CONNECT": "127.0.0.1:7101,…", "SECRET_FILE": "…"}``.
     The environment counts where it says nothing: ``TENURE_CONNECT``.
     """
-    return connect_as_configured({f"TENURE_{name}": str(value) for name, value in getattr(settings, "TENURE", {}).items()})
+    given = getattr(settings, "TENURE", {})
+    return connect_as_configured({f"TENURE_{name}": str(value) for name, value in given.items() if value is not None})
 
 
 class LeaderCommand(BaseCommand):
@@ -148,43 +154,74 @@ def start_schedules() -> None:
     In the master process of gunicorn or uWSGI it starts nothing: each worker starts the schedules after the fork.
     When a worker exits, it waits for the functions that run.
     """
-    autodiscover_modules("schedules")
+    _discover()
     in_each_worker(_start)
 
 
-def with_schedules(application: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+def with_schedules(application: Application) -> Application:
     """For ``asgi.py``: the same application, with a lifespan that starts the schedules and waits for their functions at its end.
 
+    The schedules start after the application's own startup, if it has one, and stop before its shutdown.
     uvicorn ends without Python's exit handlers, so ``start_schedules`` could not wait there.
     """
-    autodiscover_modules("schedules")
+    _discover()
 
-    async def serve(scope: dict[str, Any], receive: Callable[[], Awaitable[object]], send: Callable[[Any], Awaitable[None]]) -> None:
-        if scope["type"] != "lifespan":
-            if not _started:
-                # Daphne has no lifespan.
-                _start()
-            await application(scope, receive, send)
+    async def serve(scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await _lifespan(application, scope, receive, send)
             return
-        await receive()
-        try:
-            _start()
-        except Exception as error:
-            await send({"type": "lifespan.startup.failed", "message": str(error)})
-            raise
-        await send({"type": "lifespan.startup.complete"})
-        await receive()
-        await asyncio.to_thread(_stop)
-        await send({"type": "lifespan.shutdown.complete"})
+        # Daphne has no lifespan.
+        _start()
+        await application(scope, receive, send)
 
     return serve
+
+
+async def _lifespan(application: Application, scope: Message, receive: Receive, send: Send) -> None:
+    seen: set[str] = set()
+
+    async def hear() -> Message:
+        message = await receive()
+        seen.add(message["type"])
+        if message["type"] == "lifespan.shutdown":
+            await asyncio.to_thread(_stop)
+        return message
+
+    async def say(message: Message) -> None:
+        seen.add(message["type"])
+        if message["type"] == "lifespan.startup.complete":
+            _start()
+        await send(message)
+
+    try:
+        await application(scope, hear, say)
+    except Exception:
+        # Django raises at once: it has no lifespan.
+        if seen:
+            raise
+    for event in ("lifespan.startup", "lifespan.shutdown"):
+        if event not in seen:
+            await hear()
+        if f"{event}.failed" in seen:
+            return
+        if f"{event}.complete" not in seen:
+            await say({"type": f"{event}.complete"})
+
+
+def _discover() -> None:
+    """Import the schedules, and raise for bad arguments or settings. uWSGI would only print an error that comes after the fork."""
+    autodiscover_modules("schedules")
+    _make()
+
+
+def _make() -> list[Schedule | Job]:
+    return [make(LeaderElector(coordinator(), ElectionOptions(auto_extend=True))) for make in _scheduled]
 
 
 def _start() -> None:
     if _started or not _scheduled:
         return
-    elector = LeaderElector(coordinator(), ElectionOptions(auto_extend=True))
-    _started.extend([make(elector) for make in _scheduled])
+    _started.extend(_make())
     # Handlers of ``atexit`` come too late: by then a function could use no thread pool, and start no thread.
     threading._register_atexit(_stop)  # type: ignore[attr-defined]
     for schedule in _started:

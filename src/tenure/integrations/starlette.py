@@ -11,11 +11,13 @@ from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from tenure import aio
+from tenure.core import arguments
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime.extras import extra
 from tenure.electors.aio_latch import AsyncLeaderLatch
+from tenure.electors.callables import check_async
 from tenure.electors.cancellation import until_done
 from tenure.electors.options import ElectionOptions
 
@@ -30,8 +32,9 @@ log = logging.getLogger(__name__)
 
 Work: TypeAlias = Callable[[], Awaitable[object]]
 
-# After work that raised.
+# After work that raised. The pause doubles while the work keeps failing.
 PAUSE_S: Final = 1.0
+PAUSE_MAX_S: Final = 30.0
 READY_TIMEOUT_S: Final = 1.0
 
 # The lifespans that run in this process, each with its application. A mounted application has no way to the state of the outer one.
@@ -52,7 +55,9 @@ class Leadership:
 
     async def lead(self, name: str, work: Work | None, options: ElectionOptions) -> None:
         """Lead ``name`` whenever this process can, and do the work meanwhile. Ends when the work has returned."""
+        pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
         while True:
+            began = clock()
             latch = self.latches[name] = AsyncLeaderLatch(self.coordinator, options)
             running = asyncio.create_task(latch.run(name, work or asyncio.Event().wait))
             given_up = await until_done(running)
@@ -63,8 +68,10 @@ class Leadership:
                 return
             except (Exception, asyncio.CancelledError):
                 # Work that awaits something cancelled raises CancelledError, too.
-                log.exception("starlette.work_raised name=%s again_in_s=%g", name, PAUSE_S)
-                await asyncio.sleep(PAUSE_S)
+                pause_s = PAUSE_S if clock() - began > PAUSE_MAX_S else pause_s
+                log.exception("starlette.work_raised name=%s again_in_s=%g", name, pause_s)
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
 
 def lifespan(
@@ -87,6 +94,10 @@ def lifespan(
     As the application's lifespan, it also calls the handlers of ``on_event``, as the default lifespan does.
     Use it inside a lifespan of your own as ``async with lifespan(…)(app): yield``.
     """
+    for name, each in work.items():
+        arguments.name(name)
+        if each is not None:
+            check_async(each)
     chosen = options or ElectionOptions(lease_time=10.0)
     if url is not None:
         chosen = replace(chosen, node_id=url)
