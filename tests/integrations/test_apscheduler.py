@@ -265,7 +265,7 @@ def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
         scheduler.pause() if stop == "pause" else scheduler.shutdown(wait=False)
         assert coordinator.acquire("apscheduler", wait_time=0.2) is None
         may_end.set()
-        assert coordinator.acquire("apscheduler", wait_time=10) is not None
+        eventually(lambda: coordinator.state("apscheduler").leader is None, 10.0, "the name is released")
         if scheduler.running:
             scheduler.shutdown()
 
@@ -300,7 +300,7 @@ def test_long_job_holds_up_no_other_after_a_short_trouble(kind: str, trouble: st
             scheduler.pause()
             assert not scheduler.is_leader
             may_end.set()
-            assert await coordinator.aio.acquire("apscheduler", wait_time=5) is not None
+            await asyncio.to_thread(eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the name is released")
         finally:
             may_end.set()
             scheduler.shutdown()
