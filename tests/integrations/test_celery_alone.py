@@ -32,11 +32,21 @@ SPRING, AUTUMN = (datetime(2025, month, day, 0, 7, tzinfo=timezone.utc) for mont
 Release = Callable[[Any], None]
 
 
+class Lazy(beat.BeatLazyFunc):  # type: ignore[misc]
+    """Equal to its copy in the schedule file. Otherwise beat alone plans afresh after each sync, which hides Celery 5.5's own delays."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Lazy)
+
+    def __hash__(self) -> int:
+        return 0
+
+
 def entries(**more: Any) -> dict[str, Any]:
     return {
         "morning": {"task": "shop.morning", "schedule": crontab(0, 9), "args": (1,), "kwargs": {"all": True}},
         "night": {"task": "shop.night", "schedule": crontab(30, 2), "options": {"queue": "slow", "priority": 3, "expires": 60}},
-        "often": {"task": "shop.often", "schedule": timedelta(hours=5), "args": (beat.BeatLazyFunc(int, "7"),)},
+        "often": {"task": "shop.often", "schedule": timedelta(hours=5), "args": (Lazy(int, "7"),)},
         **more,
     }
 

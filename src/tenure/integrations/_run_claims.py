@@ -42,7 +42,7 @@ class RunClaims:
     def __init__(self, records: Records, name: str) -> None:
         self._records = records
         self._name = name
-        self._shared = f"{name}/shared/"
+        self._shared = f"{name}/stored/"
         # By key: claims that may be written, and whose runs were not handed out.
         self._unused: dict[str, Claim] = {}
         self._writing = threading.Lock()
