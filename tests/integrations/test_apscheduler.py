@@ -349,13 +349,13 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
 
 
 FORKED = """
-import os, sys, time, tenure
+import os, sys, tenure
 from tenure.integrations.apscheduler import BackgroundScheduler
+from tests.support import eventually
 
 scheduler = BackgroundScheduler(coordinator=tenure.connect(sys.argv[1]))
 scheduler.start()
-while not scheduler.is_leader:
-    time.sleep(0.01)
+eventually(lambda: scheduler.is_leader, 20.0, "the master leads")
 if not os.fork():
     scheduler.shutdown()
     print("the worker has stopped")
