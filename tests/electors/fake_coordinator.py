@@ -56,6 +56,7 @@ class FakeLease:
         self.node_id = node_id
         self.lost = FakeLost()
         self.warnings = 0
+        self._state = SimpleNamespace(cut_off=False)
 
     def check(self) -> None:
         if self.lost.is_set():
