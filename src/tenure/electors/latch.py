@@ -236,7 +236,7 @@ class LeaderLatch(BlockingState):
     def _begin_close(self) -> None:
         """``close`` without waiting for the release."""
         self._closed = True
-        if self._inner is not None:
+        if self._inner is not None and this_process() is self._started_in:
             background().run(self._end(self._inner))
 
     async def _end(self, inner: AsyncLeaderLatch) -> None:

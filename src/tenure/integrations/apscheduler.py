@@ -22,7 +22,6 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime.extras import extra
-from tenure.core.runtime.forks import this_process
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
@@ -145,11 +144,10 @@ class _LeaderMixin(BaseScheduler):
     def _leave(self) -> None:
         """Hand out no more jobs. The name is released in the background, after ``_finish``."""
         with self._latch_lock:
-            latch, self._latch = self._latch or self._closing, None
-            # A forked child leaves the latch to its parent.
-            self._closing = latch if latch is not None and latch._process is this_process() else None
-            if self._closing is not None and not self._closing._closed:
-                self._closing._begin_close()
+            latch, self._latch = self._latch, None
+            if latch is not None:
+                self._closing = latch
+                latch._begin_close()
 
     def _leave_and_wait(self) -> None:
         """``_leave``, and wait for the release unless jobs still run."""
