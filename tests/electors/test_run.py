@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ class Stub:
     slot: int = 0
     lost: FakeLost = field(default_factory=FakeLost)
     warnings: int = 0
+    _state: SimpleNamespace = field(default_factory=SimpleNamespace)
 
     def lose(self, lost: bool = True) -> None:
         if lost:
