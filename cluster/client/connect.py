@@ -78,30 +78,7 @@ def connect(
     role: str = "client",
     wait: bool = True,
 ) -> Coordinator:
-    """Become a client of nodes that run elsewhere.
-
-    You may call this at import, before a server forks its workers. Each process starts its own thread and connection on first use.
-
-    Args:
-        endpoints: ``"host:port,host:port"``, ``"unix:/path"``, or a sequence of such. Name all nodes. One is enough to connect, but if
-            that node fails, a client that knows no other loses its leases, although the other nodes go on.
-        secret: the raft group's secret, or a mapping from roles to secrets, of which the client uses that of ``role``. None: no
-            secret.
-        tls: this client's certificate, its key, and the authority that signed all certificates. None: no TLS.
-        timeout: seconds, 0.001 to 1 day: for this first contact, and the coordinator's default.
-        role: ``"client"``, or ``"admin"`` for operators' verbs.
-        wait: False returns at once, so that your program starts although no node answers yet. Until one does, verbs raise
-            ``Unavailable``, and latches and schedules wait. After 12 s a warning is logged.
-
-    Returns:
-        A coordinator. With ``wait``, one node has answered; the raft group may still be without a leader.
-
-    Raises:
-        UsageError: bad endpoints, secret, TLS files or timeout. Nothing was opened.
-        Unavailable: no node answered in time. The message has each address and what went wrong there.
-        AuthenticationError: every node refused this client.
-        ProtocolError: something answered at every address, but no node of this version.
-    """
+    """Become a client of nodes that run elsewhere. See ``tenure.connect``."""
     addresses = parse_endpoints(endpoints)
     if role not in ("client", "admin"):
         raise UsageError(f"role={role!r} is not known", 'give "client", or "admin" for verbs of operators')

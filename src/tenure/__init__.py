@@ -55,7 +55,8 @@ __all__ = [
 if TYPE_CHECKING:
     from tenure import aio as aio
     from tenure import recipes as recipes
-    from tenure._connect import connect, join, local
+    from tenure._connect import connect
+    from tenure._connect_raft import join, local
     from tenure._serve import serve
     from tenure.core.coordinator import Coordinator
     from tenure.core.errors import (
@@ -87,7 +88,8 @@ else:
     __getattr__ = lazy.loader(
         __name__,
         {
-            "_connect": "connect join local",
+            "_connect": "connect",
+            "_connect_raft": "join local",
             "_serve": "serve",
             "core.coordinator": "Coordinator",
             "core.errors": "CoordinationError UsageError Unavailable Indeterminate LeaseLostError NotLeaderError FencedError",

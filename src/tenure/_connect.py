@@ -1,4 +1,4 @@
-"""Opens coordinators. This is the only part of the library that knows which backends exist."""
+"""Opens coordinators. Only this module and ``_connect_raft`` know which backends exist."""
 
 from __future__ import annotations
 
@@ -6,21 +6,87 @@ import asyncio
 import concurrent.futures
 import contextlib
 import functools
+import os
+import re
 import threading
-from collections.abc import Callable, Coroutine
-from typing import ParamSpec
+from collections.abc import Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, ParamSpec
 
-from tenure.cluster.client.connect import connect as connect
-from tenure.cluster.embedded import join as join
-from tenure.cluster.embedded import local as local
-from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES as SECRETS_FILE_MAX_BYTES
-from tenure.cluster.net.secrets import Secrets as Secrets
-from tenure.cluster.net.secrets import parse_secrets as parse_secrets
-from tenure.cluster.net.tls import Tls as Tls
-from tenure.cluster.shared_node import join_or_connect
+from tenure.core import arguments
+from tenure.core.backend import TIMEOUT_S
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.errors import UsageError
+from tenure.stores import lookup
+
+if TYPE_CHECKING:
+    from tenure.cluster.net.secrets import Secret
+    from tenure.cluster.net.tls import Tls
 
 P = ParamSpec("P")
+
+
+def names_nodes(target: object) -> bool:
+    """Whether a target is for raft nodes. Raises UsageError, without quoting it, for a text that may be a bad URL with a password."""
+    if not isinstance(target, str):
+        return True
+    if lookup.is_url(target) or target.strip() == "local":
+        return False
+    if "unix:" not in target and re.search("[@=]|://", target):
+        raise UsageError("the target is neither host:port nor a URL", "give a URL such as postgresql://user:password@host/database")
+    return True
+
+
+def connect(
+    target: str | Iterable[str] | None = None,
+    *,
+    namespace: str | None = None,
+    secret: Secret = None,
+    tls: Tls | None = None,
+    timeout: arguments.Seconds = TIMEOUT_S,
+    role: str = "client",
+    wait: bool = True,
+) -> Coordinator:
+    """Connect to raft nodes that run elsewhere, or to a store such as PostgreSQL or Redis.
+
+    You may call this at import, before a server forks its workers. Each process starts its own threads and connections on first use.
+
+    Args:
+        target: the URL of a store, ``"local"`` for ``tenure.local()``, or raft nodes: ``"host:port,host:port"``, ``"unix:/path"``, or a
+            sequence of such. Name all nodes: a client that knows only one loses its leases if that one fails. None: ``TENURE_CONNECT``.
+        namespace: keeps applications apart that share a store. None: the URL's parameter ``namespace``, or ``"default"``.
+        secret: the raft group's secret, or a mapping from roles to secrets, of which the client uses that of ``role``. None: no secret.
+        tls: for raft nodes: this client's certificate, its key, and the authority that signed all certificates. None: no TLS.
+        timeout: seconds, 0.001 to 1 day: for this first contact, and the coordinator's default.
+        role: ``"client"``, or ``"admin"`` for operators' verbs. On a store, the account's permissions count instead.
+        wait: False returns at once, so that your program starts although nothing answers yet. Until then, verbs raise ``Unavailable``,
+            and latches and schedules wait.
+
+    Returns:
+        A coordinator. With ``wait``, the store or one node has answered; a raft group may still be without a leader.
+
+    Raises:
+        UsageError: a bad argument, or the store's client library is not installed. Nothing was opened.
+        Unavailable: no answer in time. The message says what went wrong.
+        AuthenticationError: the store, or every node, refused this client.
+        ProtocolError: something answered at every address, but no node of this version.
+    """
+    if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
+        raise UsageError("TENURE_CONNECT is not set", "set it, or give connect the addresses of the nodes or the URL of a store")
+    if isinstance(target, str) and lookup.is_url(target):
+        from tenure.stores import connect as stores
+
+        if secret is not None or tls is not None:
+            raise UsageError("secret and tls are for raft nodes", "a store takes its credentials and TLS settings from its URL")
+        return stores.connect(lookup.find(target, namespace), arguments.timeout_s(timeout), wait)
+    if namespace is not None:
+        raise UsageError("namespace is for stores", "on a raft group, use for_tenant or a prefix for your names")
+    if not names_nodes(target):
+        from tenure.cluster.embedded import local
+
+        return local()
+    from tenure.cluster.client.connect import connect as connect_to_nodes
+
+    return connect_to_nodes(target, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
 
 
 def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:
@@ -61,10 +127,3 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
 
 
 connect_async = awaitable(connect)
-join_async = awaitable(join)
-join_or_connect_async = awaitable(join_or_connect)
-
-
-def local_async(*, node_id: str | None = None) -> AsyncCoordinator:
-    """Make a coordinator of this process alone, as ``tenure.local`` does. There is nothing to await."""
-    return local(node_id=node_id).aio

@@ -37,9 +37,9 @@ __all__ = [
 
 if TYPE_CHECKING:
     from tenure._connect import connect_async as connect
-    from tenure._connect import join_async as join
-    from tenure._connect import join_or_connect_async as join_or_connect
-    from tenure._connect import local_async as local
+    from tenure._connect_raft import join_async as join
+    from tenure._connect_raft import join_or_connect_async as join_or_connect
+    from tenure._connect_raft import local_async as local
     from tenure._serve import serve_async as serve
     from tenure.core.coordinator import AsyncCoordinator as Coordinator
     from tenure.core.lease import AsyncLease as Lease
@@ -57,7 +57,8 @@ else:
     __getattr__ = lazy.loader(
         __name__,
         {
-            "_connect": "connect=connect_async join=join_async local=local_async join_or_connect=join_or_connect_async",
+            "_connect": "connect=connect_async",
+            "_connect_raft": "join=join_async local=local_async join_or_connect=join_or_connect_async",
             "_serve": "serve=serve_async",
             "core.coordinator": "Coordinator=AsyncCoordinator",
             "core.lease": "Lease=AsyncLease",

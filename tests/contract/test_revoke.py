@@ -17,7 +17,7 @@ from tests.contract.conftest import FORMS, Coordinators
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
+pytestmark = pytest.mark.parametrize("ways", ["embedded", "client", "store"], indirect=True)
 
 
 @pytest.fixture
@@ -88,6 +88,7 @@ def test_force_frees_at_once(ways: Coordinators, form: Form, name: str, operator
     form.on(successor, "release")
 
 
+@pytest.mark.needs("raft_group")
 def test_revoking_needs_the_admin_role(ways: Coordinators, form: Form, name: str) -> None:
     lease = form.acquire(ways.one, name)
     with pytest.raises(UsageError, match="admin"):

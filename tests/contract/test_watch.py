@@ -61,6 +61,7 @@ def test_the_history_of_a_name_says_who_held_it_and_why_it_changed(ways: Coordin
 
 
 @pytest.mark.shows("D9")
+@pytest.mark.needs("global_order")
 def test_all_give_an_event_the_same_number_and_any_resumes(ways: Coordinators, form: Form, name: str) -> None:
     one, other = form.verb(ways.one, "watch", name), form.verb(ways.other, "watch", name)
     leases = [form.acquire(ways.one, f"{name}/{number}") for number in range(3)]

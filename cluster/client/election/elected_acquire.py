@@ -20,8 +20,8 @@ from tenure.cluster.client.watch_requests import WatchRequest, lease_events
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core import arguments
 from tenure.core.backend import Grants, Steps
-from tenure.core.candidates import Candidates, Strategy
-from tenure.core.errors import UsageError, closing_error
+from tenure.core.candidates import Strategy, place_in
+from tenure.core.errors import closing_error
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
@@ -215,29 +215,11 @@ class ElectedAcquire:
         if all(info.node_id != self._node_id for info in look.view):
             self._dispatcher.post(self._registrations.lapsed, self._spec.names[0], self._spec.node_id)
             return None
-        place = self._place(look.view)
+        place = place_in(self._strategy, look.view, self._node_id)
         if place is None:
             return None
         claim = Claim(look.view.revision, len(look.view), place, self._claim_ms)
         return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._patience_s())
-
-    def _place(self, view: Candidates) -> int | None:
-        """The strategy's result for this candidate, checked, because the strategy is the application's code. Raises UsageError, and
-        whatever it raises.
-        """
-        result = self._strategy.elect(view)
-        place_of = getattr(result, "place_of", None)
-        if not callable(place_of):
-            raise UsageError(
-                f"{type(self._strategy).__name__}.elect returned {type(result).__name__}", "return a tenure.strategic.ElectionResult"
-            )
-        place = place_of(self._node_id)
-        if place is None or (type(place) is int and 0 <= place < len(view)):
-            return place
-        raise UsageError(
-            f"{type(self._strategy).__name__} says place {place!r} of {len(view)} candidates",
-            "give 0 for the winner, 1 for who comes next …, None for who is not elected",
-        )
 
     def refused(self, reply: Reply) -> None:
         """Handle the reply to a refused claim. Empty: the name is held."""

@@ -114,20 +114,21 @@ def _histogram(stages: list[Stage]) -> list[tuple[str, ...]]:
 async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
     """Returns how many log entries a second others made, and the stages."""
     async with await open_coordinator_async(args) as coordinator:
-        background_stderr.write("tenure: looking whether others use this raft group\n")
-        before = (await coordinator.status()).commit_index
-        await asyncio.sleep(LOOK_S)
-        others = ((await coordinator.status()).commit_index - before) / LOOK_S
+        raft, others = coordinator.promises.raft_group, 0.0
+        if raft:
+            background_stderr.write("tenure: looking whether others use this raft group\n")
+            before = (await coordinator.status()).commit_index
+            await asyncio.sleep(LOOK_S)
+            others = ((await coordinator.status()).commit_index - before) / LOOK_S
         stages = [Stage(1, GENTLE_PER_S)]
-        if others <= IDLE_ENTRIES_PER_S or args.in_use:
+        if (raft and others <= IDLE_ENTRIES_PER_S) or args.in_use:
             stages += map(Stage, CALLERS)
         for number, stage in enumerate(stages, 1):
             background_stderr.write(f"tenure: {number} of {len(stages)}: {stage.title}, for {STAGE_S:g} s\n")
             await _run(coordinator, stage)
         if len(stages) == 1:
-            background_stderr.write(
-                f"tenure: others use this raft group ({others:.0f} log entries a second), so this was all. Give --in-use to load it fully\n"
-            )
+            why = f"others use this raft group ({others:.0f} log entries a second)" if raft else "others may use this store"
+            background_stderr.write(f"tenure: {why}, so this was all. Give --in-use to load it fully\n")
         return others, stages
 
 

@@ -190,7 +190,8 @@ async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> i
 
 async def run_guarded(command: GuardedCommand, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
     """Run the command under ``lease``, and return the exit status. Raises CoordinationError if a part of the command may still run."""
-    lease_time = float(args.lease_time)
+    # A store that can forget grants at most its grace period at a time.
+    lease_time = lease._state.granted_ms / 1000
     kill_lead = min(0.5, lease_time / 10)
     try:
         # This process may have been stopped since the grant.

@@ -29,6 +29,7 @@ FLUSH_S = 1.0
 COMMANDS: dict[str, str] = {
     "demo": "run three nodes and some workers here, and kill the leaders",
     "node": "run one node of a raft group",
+    "init": "prepare a store, such as PostgreSQL or Redis",
     "lock": "run a command while holding a name",
     "once": "run a command once in the life of the raft group",
     "status": "show the members, the raft leader, and whether it has a majority",
@@ -173,6 +174,8 @@ def _dispatch(argv: list[str], prog: str) -> int:
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_args(argv))
     args.rest = rest
+    if command in OF_RAFT_GROUP and command != "doctor" and isinstance(getattr(args, "connect", None), str):
+        raise UsageError(f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'")
     if rest is not None and command not in TAKES_COMMAND:
         raise UsageError(f"{name} takes no command after --", f"'{prog} {name} --help' shows what is accepted")
     # ``lock`` must end its command in time, and a node must serve, even while nobody reads their stderr.

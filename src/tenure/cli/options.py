@@ -16,7 +16,7 @@ from tenure.core.errors import UsageError
 from tenure.core.runtime.switches import switch_is_on
 
 if TYPE_CHECKING:
-    from tenure._connect import Secrets, Tls
+    from tenure._connect_raft import Secrets, Tls
     from tenure.core.coordinator import AsyncCoordinator, Coordinator
 
 
@@ -181,6 +181,13 @@ def addresses(text: str) -> tuple[str, ...]:
     return tuple(found)
 
 
+def target(text: str) -> str | tuple[str, ...]:
+    """Read the addresses of nodes. The URL of a store, or ``local``, stays a text."""
+    from tenure._connect import names_nodes
+
+    return addresses(text) if names_nodes(text) else text
+
+
 def name_list(text: str) -> tuple[str, ...]:
     """Read names, separated by commas. The node checks them."""
     return tuple(part.strip() for part in text.split(",") if part.strip())
@@ -188,7 +195,7 @@ def name_list(text: str) -> tuple[str, ...]:
 
 def read_secrets(path: str) -> Secrets:
     """Read a secrets file. No error message shows what it holds."""
-    from tenure._connect import SECRETS_FILE_MAX_BYTES, parse_secrets
+    from tenure._connect_raft import SECRETS_FILE_MAX_BYTES, parse_secrets
 
     try:
         with open(path, "rb") as file:
@@ -215,8 +222,8 @@ TLS: tuple[Option, ...] = (
 )
 CONNECT = Option(
     "--connect",
-    "addresses of the nodes, separated by commas",
-    addresses,
+    "addresses of the nodes, separated by commas, or the URL of a store",
+    target,
     required=True,
     metavar="HOST:PORT[,HOST:PORT]",
 )
@@ -239,7 +246,7 @@ def read_tls(args: argparse.Namespace) -> Tls | None:
         return None
     if missing:
         raise UsageError(f"{' and '.join(missing)} missing", "TLS needs all of --tls-cert, --tls-key and --tls-ca")
-    from tenure._connect import Tls
+    from tenure._connect_raft import Tls
 
     return Tls(args.tls_cert, args.tls_key, args.tls_ca)
 

@@ -109,6 +109,21 @@ def checked_strategy(strategy: object) -> None:
         raise UsageError(f"strategy is {shown}", "give a strategy such as tenure.strategic.FifoStrategy()")
 
 
+def place_in(strategy: Strategy, view: Candidates, node_id: str) -> int | None:
+    """Return a candidate's place, or None if it is not elected. Raises UsageError for a bad result, and whatever the strategy raises."""
+    result = strategy.elect(view)
+    place_of = getattr(result, "place_of", None)
+    if not callable(place_of):
+        raise UsageError(f"{type(strategy).__name__}.elect returned {type(result).__name__}", "return a tenure.strategic.ElectionResult")
+    place = place_of(node_id)
+    if place is None or (type(place) is int and 0 <= place < len(view)):
+        return place
+    raise UsageError(
+        f"{type(strategy).__name__} says place {place!r} of {len(view)} candidates",
+        "give 0 for the winner, 1 for who comes next …, None for who is not elected",
+    )
+
+
 def checked(candidate: object) -> CandidateInfo:
     """Check what a candidate says of itself. Raises UsageError."""
     if not isinstance(candidate, CandidateInfo):

@@ -136,10 +136,10 @@ def closing_error(about: str, *, applied_unknown: bool = False) -> CoordinationE
 
 _LOST = {
     LossReason.EXPIRED: "its time passed, and nothing was renewing it",
-    LossReason.UNREACHABLE: "its time passed, and no renewal reached the raft leader",
+    LossReason.UNREACHABLE: "its time passed, and no renewal reached the raft leader or the store",
     LossReason.PAUSED: "its time passed while this process stood still",
     LossReason.SESSION_ENDED: "its session ended before a renewal arrived",
-    LossReason.NOT_HELD: "the raft group does not know it any more",
+    LossReason.NOT_HELD: "the raft group or the store does not know it any more",
     LossReason.REVOKED: "an operator revoked it",
     LossReason.CLOSING: "the coordinator is being closed",
     LossReason.CLUSTER_CHANGED: "the nodes serve another cluster now",

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.core.errors import LossReason
-from tenure.core.lease_state import RENEW_AT, WARN_AT, LeaseSession, LeaseState
+from tenure.core.lease_state import WARN_AT, LeaseSession, LeaseState
 from tenure.core.runtime.call_loop import CallLoop, LoopListener
 
 logger = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ class HeldLeases(LoopListener):
         self._after_loss(lease)
 
     def _why_expired(self, lease: LeaseState) -> LossReason:
-        if not lease.auto_extend:
+        if not lease.auto_extend and not lease.runs_until:
             return LossReason.EXPIRED
         if self._loop.stood_still_s():
             return LossReason.PAUSED
@@ -142,7 +142,7 @@ class HeldLeases(LoopListener):
     def _arm(self, lease: LeaseState) -> None:
         """Set the timer for the warning near the lease's end, or for the end."""
         now, deadline = self.clock(), lease.own_deadline
-        warn_at = deadline - lease.lease_ms / 1000 * (1 - WARN_AT)
+        warn_at = max(deadline, lease.runs_until) - lease.lease_ms / 1000 * (1 - WARN_AT)
         if not lease.auto_extend and not lease.warned:
             if now >= warn_at:
                 lease.warned = True
@@ -152,9 +152,9 @@ class HeldLeases(LoopListener):
                     lease.shown, lease.token, deadline - now,
                 )  # fmt: skip
             else:
-                deadline = warn_at
+                deadline = min(deadline, warn_at)
         if lease.renew is not None:
-            deadline = min(deadline, now + lease.lease_ms / 1000 * RENEW_AT)
+            deadline = min(deadline, now + lease.renew_every_s)
         lease.timer = self._loop.call_later(max(0.0, deadline - now), self._look, lease)
 
     def _look(self, lease: LeaseState) -> None:

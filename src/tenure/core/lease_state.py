@@ -84,7 +84,9 @@ class LeaseState:
         session: the session that renews the lease. Its deadline counts too.
         free_early: see ``Coordinator.acquire``.
         cut_off: its work was interrupted or cancelled, whatever outcome the release names.
-        renew: renews the lease alone, if no session does.
+        granted_ms: how much of the lease time the holder may count on after each renewal. A store may grant less than all.
+        runs_until: the lease's end, if the deadline lies before it and moves there with each confirmation.
+        renew: renews or confirms the lease alone, if no session does. It is called every ``renew_every_s`` seconds.
         renewed_at: when the lease itself was last granted or extended.
         reason: why the lease is over. Empty while it is not.
         detail: what was known when it ended: see ``LostEvent.detail``.
@@ -104,7 +106,9 @@ class LeaseState:
         self.key = (name, token)
         self.slot = slot
         self.node_id = node_id
-        self.lease_ms = self.longest_ms = lease_ms
+        self.lease_ms = self.longest_ms = self.granted_ms = lease_ms
+        self.runs_until = 0.0
+        self.renew_every_s = lease_ms / 1000 * RENEW_AT
         self.auto_extend = auto_extend
         self.free_early = True
         self.cut_off = False
@@ -167,7 +171,7 @@ class LeaseState:
     def confidence(self) -> Confidence:
         if self.over():
             return "lost"
-        if self.auto_extend and self.remaining() < UNCERTAIN_BELOW * self.lease_ms / 1000:
+        if self.auto_extend and self.remaining() < UNCERTAIN_BELOW * self.granted_ms / 1000:
             return "uncertain"
         return "held"
 

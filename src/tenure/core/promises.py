@@ -20,7 +20,7 @@ class Promises:
         poll_interval: the least seconds between two looks at a record that wakes nobody, such as a schedule's requests. 0: looks are free.
         acquire_all: ``acquire_all`` works.
         hand_over: ``Lease.export`` and ``resume`` work.
-        watches: ``watch``, ``records.watch`` and ``lease_history`` work.
+        watches: ``watch``, ``records.watch`` and ``lease_history`` work. Without ``global_order``, a resumed watch starts with a gap.
         candidates: strategic election works.
         raft_group: ``status``, ``members`` and ``transfer_leadership`` work.
         loss: whether tenure notices that the store lost data, as in a failover or a restore. Only then can it wait for forgotten holders.
@@ -46,3 +46,16 @@ class Promises:
     wakes: Literal["push", "poll"] = "poll"
     fence_in_transaction: bool = False
     warnings: tuple[str, ...] = ()
+
+    def sentences(self) -> list[str]:
+        """What holds on a store, for people."""
+        return [
+            f"A loss of data is noticed. Nothing is granted for {self.grace:g} s after it, and an outage of that length ends all leases."
+            if self.grace
+            else "A loss of data, such as a restore, is not waited out. Stop all holders before you restore.",
+            "Records are durable." if self.records == "durable" else "Records may go back, so a finished job may run again.",
+            "The store wakes waiting callers." if self.wakes == "push" else "Waiting callers poll, at least once a second.",
+            "Two holders are possible if the store's clock and a client's clock jump together.",
+            "Tokens and events are ordered for each name, and not between names.",
+            *["tenure.fencing.fence checks a lease inside your own transaction."] * self.fence_in_transaction,
+        ]

@@ -248,7 +248,7 @@ class _Sequence(WatchCursor[WatchItem]):
     @property
     def sequence(self) -> int:
         """The number to resume after: of the last event that you got, or of a later one that does not concern this watch."""
-        return self._feed.sequence
+        return int(self._feed.sequence)
 
 
 class Watch(_Sequence, ThreadWatch[WatchItem]):

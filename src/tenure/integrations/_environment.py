@@ -24,6 +24,6 @@ def connect_as_configured(settings: Mapping[str, str | None]) -> Coordinator:
     parser.add_options(CLIENT)
     variables = {**os.environ, **{name: value for name, value in settings.items() if value}}
     if not variables.get(CONNECT.variable):
-        raise UsageError(f"{CONNECT.variable} is not set", f"set it, or the setting of your application, to {CONNECT.metavar}: the nodes")
+        raise UsageError(f"{CONNECT.variable} is not set", f"set it, or the setting of your application, to {CONNECT.metavar} or a URL")
     options = parser.finish(parser.parse_args([]), variables)
     return tenure.connect(options.connect, timeout=options.timeout, secret=options.secret_file, tls=read_tls(options), wait=False)

@@ -108,15 +108,14 @@ def _grace_s(text: str | None) -> float:
 def _provider(scheme: str) -> type[Store]:
     """``postgresql+psycopg`` finds the provider of ``postgresql``."""
     name = scheme.partition("+")[0]
-    found: type[Store]
     if name in PROVIDERS:
         module, _, attribute = PROVIDERS[name].partition(":")
-        found = getattr(importlib.import_module(f"tenure.stores.providers.{module}"), attribute)
+        found: type[Store] = getattr(importlib.import_module(f"tenure.stores.providers.{module}"), attribute)
         return found
     from importlib.metadata import entry_points
 
     added = entry_points(group=ENTRY_POINTS)
     if name not in added.names:
         raise UsageError(f"no store is known for {name}:", f"use one of {', '.join(sorted({*PROVIDERS, *added.names}))}")
-    found = added[name].load()
-    return found
+    loaded: type[Store] = added[name].load()
+    return loaded

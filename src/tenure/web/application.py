@@ -131,16 +131,19 @@ class _Application:
 
     async def _ready(self, request: Request) -> Response:
         try:
-            ready = (await self._snapshots.status()).has_quorum
+            status = await self._snapshots.status()
+            ready = await self._coordinator.ready(timeout=TIMEOUT_S) if status is None else status.has_quorum
         except CoordinationError:
             ready = False
         return JSONResponse({"ready": ready}, 200 if ready else 503)
 
     async def _overview(self, request: Request) -> Response:
         status = await self._snapshots.status()
-        leases = await self._snapshots.leases() if status.has_quorum else []
+        leases = await self._snapshots.leases() if status is None or status.has_quorum else []
         holders = {lease.node_id for lease in leases}
-        return JSONResponse({"role": request.state.role, "leases": len(leases), "holders": len(holders), "status": plain(status)})
+        promises = self._coordinator.promises
+        where = {"store": promises.store, "promises": promises.sentences()} if status is None else {"status": plain(status)}
+        return JSONResponse({"role": request.state.role, "leases": len(leases), "holders": len(holders), **where})
 
     async def _leases(self, request: Request) -> Response:
         """Leases whose name or holder contains every word of ``search``."""
@@ -201,7 +204,8 @@ class _Application:
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)
         await self._coordinator.transfer_leadership(asked["to"] or None, timeout=TIMEOUT_S * 5)
-        return JSONResponse({"leader": (await self._snapshots.status(fresh=True)).leader})
+        status = await self._snapshots.status(fresh=True)
+        return JSONResponse({"leader": status and status.leader})
 
 
 async def _body(request: Request, **fields: type) -> dict[str, Any]:

@@ -49,6 +49,12 @@ function showHealth(good, text) {
 function showOverview(overview) {
   const status = overview.status;
   role = overview.role;
+  if (!status) {
+    showHealth(true, `${overview.leases} leases of ${overview.holders} holders · on ${overview.store}`);
+    get("members-title").textContent = "Promises";
+    get("members").replaceChildren(...overview.promises.map((sentence) => element("li", sentence)));
+    return;
+  }
   showHealth(status.has_quorum, status.has_quorum
     ? `${overview.leases} leases of ${overview.holders} holders · raft leader ${status.leader}`
     : "No majority of members answers. Nothing can be granted.");

@@ -53,8 +53,9 @@ class Snapshots:
         self._status = _Picture(self._clock, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self._leases = _Picture(self._clock, self._list, SHARE)
 
-    async def status(self, *, fresh: bool = False) -> ClusterStatus:
-        return await self._status.get(fresh=fresh)
+    async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
+        """None on a store."""
+        return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
 
     async def leases(self, *, fresh: bool = False) -> list[LeaseInfo]:
         """Every live lease, by name and slot."""

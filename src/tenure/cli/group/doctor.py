@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
 from tenure.cli.output import emit, emit_json, plain, printable
 from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, CLIENTS_OUTPUT_MAX_BYTES, CONNECTIONS_MAX
+from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 DESCRIPTION = """
 Look for what will go wrong, before it does: in the raft group, on its machines, and in the leases that are held now. Each finding comes
-with its remedy. Give any node: the others are asked, too.
+with its remedy. Give any node: the others are asked, too. With the URL of a store, it checks the store's settings and its clock.
 
 exit status: 0 nothing to do; 1 there is a warning or an error; 69 no node can be reached.
 """
@@ -68,8 +69,11 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    facts = _gather(args)
-    findings = [finding for check in CHECKS for finding in check(facts)]
+    if isinstance(args.connect, str):
+        findings = list(_of_store(args.connect, args.timeout))
+    else:
+        facts = _gather(args)
+        findings = [finding for check in CHECKS for finding in check(facts)]
     findings.sort(key=lambda finding: ("error", "warning", "notice").index(finding.severity))
     if args.json:
         emit_json({"findings": plain(findings)})
@@ -78,6 +82,23 @@ def execute(args: argparse.Namespace) -> int:
             emit(f"{finding.severity}: {printable(finding.text)}\n    {printable(finding.remedy)}\n")
         emit(f"{len(findings)} finding{'' if len(findings) == 1 else 's'}\n")
     return int(any(finding.severity != "notice" for finding in findings))
+
+
+def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
+    from tenure.stores import connect, lookup
+
+    if not lookup.is_url(url):
+        raise UsageError(f"there is nothing to examine in {url}", "give the addresses of nodes, or the URL of a store")
+    target = lookup.find(url)
+    promises, grants_in_s, ahead_s = connect.examine(target, timeout_s)
+    for warning in promises.warnings:
+        text, _, remedy = warning.partition(". ")
+        yield Finding("warning", text, remedy)
+    if grants_in_s:
+        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", "wait; if the store is new: tenure init")
+    if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
+        yield Finding("warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both")
+    yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
 
 
 def _gather(args: argparse.Namespace) -> Facts:

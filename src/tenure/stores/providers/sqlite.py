@@ -5,15 +5,16 @@ It uses Python's own ``sqlite3``. The file must not lie on a network file system
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sqlite3
+import threading
 import time
 from typing import Any, Final
 from urllib.parse import unquote
 
 from tenure.core.errors import UsageError
 from tenure.core.promises import Promises
-from tenure.stores.connections import Connections
 from tenure.stores.store import Document, Seen, Store
 
 PAGE: Final = 500
@@ -21,6 +22,10 @@ TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
     namespace TEXT NOT NULL, key TEXT NOT NULL, version TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (namespace, key)
 );"""
 _ROW: Final = "namespace = :namespace AND key = :key"
+
+# A connection that is open during a fork spoils SQLite's locks in the child. So each call has its own, and a fork waits for it.
+_in_use: Final = threading.Lock()
+os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, after_in_child=_in_use.release)
 
 
 class SqliteStore(Store):
@@ -32,25 +37,17 @@ class SqliteStore(Store):
         if path in ("", ":memory:"):
             raise UsageError("the URL names no file", "give sqlite:///relative.db or sqlite:////absolute.db")
         self._path = os.path.abspath(path)
-        self._connections = Connections(self._connect, sqlite3.Connection.close)
-
-    def _connect(self, timeout: float) -> sqlite3.Connection:
-        if not os.path.isdir(os.path.dirname(self._path)):
-            raise UsageError(f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes")
-        return sqlite3.connect(self._path, timeout=timeout, isolation_level=None, check_same_thread=False)
 
     def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
-        with self._connections.lend(timeout) as connection:
-            connection.execute(f"PRAGMA busy_timeout = {round(timeout * 1000)}")
+        with _in_use, contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection:
             cursor = connection.execute(sql, {"namespace": self.namespace, **values})
             return cursor.fetchall(), cursor.rowcount
 
     def open(self, timeout: float) -> Promises:
-        # An application's own database keeps its journal mode.
-        if not self._run("SELECT 1 FROM sqlite_master LIMIT 1", timeout)[0]:
-            self._run("PRAGMA journal_mode = WAL", timeout)
+        if not os.path.isdir(os.path.dirname(self._path)):
+            raise UsageError(f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes")
         self._run(TABLE, timeout)
-        return Promises("sqlite")
+        return Promises("sqlite", poll_interval=1.0)
 
     def setup(self) -> str:
         return TABLE
@@ -81,4 +78,4 @@ class SqliteStore(Store):
         return {key: Seen(value, version, None) for key, value, version in rows}, rows[-1][0] if len(rows) == PAGE else None
 
     def close(self) -> None:
-        self._connections.close()
+        """Each call has closed its own connection."""

@@ -1,0 +1,21 @@
+"""Opens coordinators that are raft nodes. This lies apart from ``_connect``, so that a program on a store never loads the raft code."""
+
+from __future__ import annotations
+
+from tenure._connect import awaitable
+from tenure.cluster.embedded import join as join
+from tenure.cluster.embedded import local as local
+from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES as SECRETS_FILE_MAX_BYTES
+from tenure.cluster.net.secrets import Secrets as Secrets
+from tenure.cluster.net.secrets import parse_secrets as parse_secrets
+from tenure.cluster.net.tls import Tls as Tls
+from tenure.cluster.shared_node import join_or_connect
+from tenure.core.coordinator import AsyncCoordinator
+
+join_async = awaitable(join)
+join_or_connect_async = awaitable(join_or_connect)
+
+
+def local_async(*, node_id: str | None = None) -> AsyncCoordinator:
+    """Make a coordinator of this process alone, as ``tenure.local`` does. There is nothing to await."""
+    return local(node_id=node_id).aio

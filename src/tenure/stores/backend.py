@@ -1,0 +1,200 @@
+"""The backend on a store: each verb is a rule, run as a task."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from tenure.core.arguments import AcquireSpec
+from tenure.core.backend import Backend, Election, Feed, Grants, Page, Steps, Write
+from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import LeaseState
+from tenure.core.promises import Promises
+from tenure.core.runtime.call_loop import Call
+from tenure.core.runtime.env import LoopEnv, default_node_id
+from tenure.core.runtime.io_thread import IoThread
+from tenure.core.values import (
+    ExtendOutcome,
+    LeaderGroupState,
+    LeaseEvent,
+    LeaseInfo,
+    LeasePeriod,
+    Outcome,
+    Record,
+    WatchGap,
+)
+from tenure.stores.election import Registrations, StoreElection
+from tenure.stores.holding import DefaultTimeout, Holding, hold_of
+from tenure.stores.lookup import Target
+from tenure.stores.rules import candidates
+from tenure.stores.rules.documents import Documents, Rule, decode
+from tenure.stores.rules.grace import Grace
+from tenure.stores.rules.leases import RECORDS, LeaseRules
+from tenure.stores.rules.records import RecordWrite, record_in
+from tenure.stores.rules.sweep import IDLE_S, sweep
+from tenure.stores.runner import StoreLoop, Task
+from tenure.stores.views import RecordFeed, Views
+
+POLL_INTERVAL_S: Final = 5.0
+WATCH_EVERY_S: Final = 1.0
+FIRST_SWEEP_S: Final = 5.0
+
+T = TypeVar("T")
+
+
+def _sweep(holding: Holding) -> None:
+    loop = holding.loop
+    if not loop.closing:
+        holding.spawn("sweep", lambda _: sweep(holding.rules), loop.clock() + IDLE_S / 2).background = True
+        loop.call_later(IDLE_S * loop.random.uniform(1.0, 1.2), _sweep, holding)
+
+
+class StoreBackend(Backend):
+    """One process's way to the leases on a store. It connects on first use.
+
+    Args:
+        known: what the store promised at an earlier contact. Without that, ``promises`` are cautious until the store has answered.
+    """
+
+    loop: StoreLoop
+
+    def __init__(self, target: Target, timeout_s: float, known: Promises | None = None) -> None:
+        io = IoThread("tenure-io", LoopEnv)
+        try:
+            loop = StoreLoop(io.env, target)
+        except BaseException:
+            io.stop()
+            raise
+        super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
+        self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_go_back")
+        self.documents = Documents(loop.clock, loop.wall, loop.entropy, loop.store.clock_step, target.clocks)
+        self.grace = Grace(self.documents, target.grace_s)
+        self._rules = LeaseRules(self.documents, self.grace)
+        self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
+        self._registrations = Registrations(self._holding)
+        self._views = Views(self._rules)
+        loop.listeners = (self.held, self._registrations)
+        if not loop.store.reuses_versions:
+            loop.post(loop.call_later, FIRST_SWEEP_S, _sweep, self._holding)
+
+    @property
+    def promises(self) -> Promises:  # type: ignore[override]
+        found = self.loop.promises or self._known
+        return replace(
+            found,
+            grace=self.grace.grace_s if found.loss == "noticed" else 0.0,
+            poll_interval=found.poll_interval or POLL_INTERVAL_S,
+            acquire_all=True,
+            watches=True,
+            candidates=True,
+        )
+
+    def task(self, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float) -> Task[T]:
+        return Task(self.loop, about, rule, timeout_s)
+
+    # Leases.
+
+    def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
+        return self._holding.acquire(spec, timeout_s)
+
+    acquire_all = acquire
+
+    def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]:
+        return self._holding.extend(lease, lease_ms)
+
+    def verify(self, lease: LeaseState) -> Call[None]:
+        return self._holding.verify(lease)
+
+    def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
+        return self._holding.release(lease, outcome)
+
+    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]:
+        rule = functools.partial(self._rules.revoke, name.decode(), slot, force, self.documents.new_id(), set())
+        return self.task(f"revoke {name.decode()!r}", lambda _: rule(), timeout_s)
+
+    def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:
+        return self.task(f"state of {name.decode()!r}", lambda _: self._views.state(name.decode()), timeout_s)
+
+    def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]:
+        return self.task("leases", functools.partial(self._views.leases, prefix.decode()), timeout_s)
+
+    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
+        periods: list[LeasePeriod] = yield self.task("lease_history", lambda _: self._views.history(name.decode()), timeout_s)
+        return periods
+
+    def ready(self, timeout_s: float) -> Call[bool]:
+        def rule(task: Task[bool]) -> Rule[bool]:
+            yield from self.documents.read("root")
+            return not (yield from self.grace.left())
+
+        return self.task("connect", rule, timeout_s)
+
+    def history_began_ms(self, number: int) -> int:
+        return self.grace.began_ms(number)
+
+    # Records.
+
+    def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
+        def rule(task: Task[Record | None]) -> Rule[Record | None]:
+            stored = RECORDS + key.decode()
+            return record_in(decode(stored, (yield from self.documents.read(stored))))
+
+        return self.task(f"get {key.decode()!r}", rule, timeout_s)
+
+    def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
+        hold = None if write.lease is None else hold_of(write.lease, self.held)
+        writing = RecordWrite(write.key.decode(), write.value, hold, write.expected_version, self.documents.new_id())
+        task = self.task(writing.about, lambda _: writing.run(self._rules), timeout_s)
+        task.ended = lambda _: writing.end()
+        return task
+
+    def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
+        return self.task("list", lambda _: self._views.records(prefix.decode(), cursor), timeout_s)
+
+    # Watches.
+
+    @property
+    def _watch_every_s(self) -> float:
+        return min(WATCH_EVERY_S, self.promises.poll_interval)
+
+    def _watching(self, rule: Callable[[Task[T]], Rule[T]]) -> Task[T]:
+        task = Task(self.loop, "watch", rule, self.timeout_s, waits=True)
+        task.ends_quietly = True
+        return task
+
+    def newest_event(self, timeout_s: float) -> Call[int]:
+        return self.task("watch", self._views.newest, timeout_s)
+
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+        return self._watching(functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s))
+
+    def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
+        def look(known: dict[str, int], pause_s: float) -> Task[Any]:
+            return self._watching(functools.partial(self._views.changes, prefix.decode(), known, pause_s))
+
+        return RecordFeed(look, self._watch_every_s)
+
+    # Candidates.
+
+    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+        asked = (name.decode(), candidates.described(info), ttl_ms / 1000, self.documents.new_id(), only_if_absent)
+        return self.task(f"register a candidate for {asked[0]!r}", lambda _: candidates.register(self._rules, *asked), timeout_s)
+
+    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
+        asked = (name.decode(), node_id.decode("utf-8", "replace"))
+        return self.task(f"unregister a candidate for {asked[0]!r}", lambda _: candidates.unregister(self._rules, *asked), timeout_s)
+
+    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
+        return self._registrations.keep(name.decode(), candidates.described(info), ttl_ms / 1000, timeout_s)
+
+    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
+        def rule(task: Task[Candidates]) -> Rule[Candidates]:
+            return candidates.view(self._rules, name.decode(), (yield from self._views.body(name.decode())))
+
+        return self.task(f"candidates for {name.decode()!r}", rule, timeout_s)
+
+    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> Election:
+        return StoreElection(self._holding, self._registrations, spec, strategy, claim_ms, timeout_s)

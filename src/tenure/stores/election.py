@@ -1,0 +1,159 @@
+"""Strategic election on a store: keep candidates registered, and claim a name as the one that the strategy chose."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import Final
+
+from tenure.core.arguments import TIMEOUT_MIN_S, AcquireSpec
+from tenure.core.backend import Grants, Steps
+from tenure.core.candidates import Candidacy, Candidates, Strategy, place_in
+from tenure.core.lease_state import RENEW_AT
+from tenure.core.runtime.call_loop import LoopListener
+from tenure.core.runtime.env import Timer
+from tenure.stores.holding import LOOK_S, POLL_MAX_S, Holding
+from tenure.stores.rules import candidates
+from tenure.stores.rules.documents import Json, Pause, Rule
+from tenure.stores.rules.names import NAMES
+from tenure.stores.runner import Task
+
+# How often a candidate looks while the name is free and others may claim it first.
+FREE_LOOK_S: Final = 0.1
+# Candidates that change at every look must not keep the caller busy.
+OVERTAKEN_MAX: Final = 3
+
+
+@dataclass(slots=True)
+class _Registration:
+    candidate: Json
+    ttl_s: float
+    users: int = 0
+    timer: Timer | None = None
+
+
+class Registrations(LoopListener):
+    """The candidates that this process keeps registered, by name and node id."""
+
+    def __init__(self, holding: Holding) -> None:
+        self._holding = holding
+        self._loop = holding.loop
+        self.kept: dict[tuple[str, str], _Registration] = {}
+
+    def keep(self, name: str, candidate: Json, ttl_s: float, timeout_s: float) -> Task[Candidacy]:
+        key = (name, candidate["node"])
+
+        def rule(task: Task[Candidacy]) -> Rule[Candidacy]:
+            yield from candidates.register(self._holding.rules, name, candidate, ttl_s, "", False)
+            kept = self.kept.setdefault(key, _Registration(candidate, ttl_s))
+            kept.candidate, kept.ttl_s, kept.users = candidate, ttl_s, kept.users + 1
+            self._arm(key, kept)
+            return Candidacy(*key, functools.partial(self._drop_soon, key))
+
+        return Task(self._loop, f"register a candidate for {name!r}", rule, timeout_s, waits=True)
+
+    def renewal(self, key: tuple[str, str]) -> Rule[None]:
+        if kept := self.kept.get(key):
+            yield from candidates.register(self._holding.rules, key[0], kept.candidate, kept.ttl_s, "", False)
+
+    def _arm(self, key: tuple[str, str], kept: _Registration) -> None:
+        if kept.timer is not None:
+            kept.timer.cancel()
+        kept.timer = self._loop.call_later(kept.ttl_s * RENEW_AT, self._renew, key, kept)
+
+    def _renew(self, key: tuple[str, str], kept: _Registration) -> None:
+        def ended(error: BaseException | None) -> None:
+            if self.kept.get(key) is kept and not self._loop.stopped:
+                self._arm(key, kept)
+
+        self._holding.spawn(f"renew a candidate for {key[0]!r}", lambda _: self.renewal(key)).ended = ended
+
+    def _drop_soon(self, key: tuple[str, str]) -> None:
+        # A forked child has only a copy of its parent's candidacy.
+        if not self._loop.forked:
+            self._loop.post(self._drop, key)
+
+    def _drop(self, key: tuple[str, str]) -> None:
+        if kept := self.kept.get(key):
+            kept.users -= 1
+            if not kept.users:
+                self._end(key)
+
+    def _end(self, key: tuple[str, str]) -> None:
+        def rule(task: Task[None]) -> Rule[None]:
+            if key not in self.kept:
+                yield from candidates.unregister(self._holding.rules, *key)
+
+        if timer := self.kept.pop(key).timer:
+            timer.cancel()
+        self._holding.spawn(f"unregister a candidate for {key[0]!r}", rule)
+
+    def closing(self) -> None:
+        for key in list(self.kept):
+            self._end(key)
+
+
+class StoreElection:
+    """One caller's way to a name as a candidate. ``steps`` runs in the caller's thread or task, and so does the strategy."""
+
+    def __init__(
+        self, holding: Holding, registrations: Registrations, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float
+    ) -> None:
+        self._holding = holding
+        self._loop = holding.loop
+        self._registrations = registrations
+        self._spec = spec._replace(wait_ms=0)
+        self._key = self._name, self._node = spec.names[0].decode(), spec.node_id.decode("utf-8", "replace")
+        self._strategy = strategy
+        self._claim_s = claim_ms / 1000
+        self._timeout_s = timeout_s
+        self._until = self._loop.clock() + spec.wait_ms / 1000
+        self._claim: Task[Grants] | None = None
+
+    def steps(self) -> Steps[Grants]:
+        kept, overtaken, refused = self._key in self._registrations.kept, 0, None
+        pause_s = 0.0
+        while True:
+            look: tuple[Candidates, float] = yield self._look(pause_s)
+            view, held_s = look
+            place = None if held_s or all(info.node_id != self._node for info in view) else place_in(self._strategy, view, self._node)
+            if place is not None:
+                veto = functools.partial(candidates.veto, self._holding.rules, view, place * self._claim_s)
+                self._claim = self._holding.acquire(self._spec, self._timeout_s, veto)
+                self._claim.until += max(0.0, self._until - self._loop.clock())
+                leases: Grants = yield self._claim
+                if leases is not None:
+                    return leases
+                if refused != (refused := (view.revision, len(view))) and (overtaken := overtaken + 1) <= OVERTAKEN_MAX:
+                    # The candidates may have changed since the look.
+                    pause_s = 0.0
+                    continue
+            left_s = self._until - self._loop.clock()
+            if left_s <= 0 or (kept and self._key not in self._registrations.kept and not self._loop.closing):
+                return None
+            pause_s = min(left_s, min(held_s, LOOK_S if self._loop.listening else POLL_MAX_S) or FREE_LOOK_S)
+
+    def give_up(self) -> None:
+        if self._claim is not None:
+            self._claim.give_up()
+
+    def _look(self, pause_s: float) -> Task[tuple[Candidates, float]]:
+        """After a pause, get the candidates, and the seconds for which the name is still held."""
+        rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
+
+        def rule(task: Task[tuple[Candidates, float]]) -> Rule[tuple[Candidates, float]]:
+            if self._loop.clock() < after:
+                task.listen(key, rules.documents.new_id())
+                self._loop.listen()
+                yield Pause(max(0.0, after - self._loop.clock()))
+            # Dropping a holder changes the counters, so the strategy must see what is written.
+            body = yield from rules.tidied(key)
+            if self._key in self._registrations.kept and all(each["node"] != self._node for each in body.get("candidates", ())):
+                yield from self._registrations.renewal(self._key)
+                body = yield from rules.tidied(key)
+            held_s = max((max(TIMEOUT_MIN_S, rules.documents.left(each)) for each in body.get("holders", ())), default=0.0)
+            return candidates.view(rules, self._name, body), held_s
+
+        task = Task(self._loop, f"acquire {self._name!r}", rule, self._timeout_s, waits=True)
+        task.until += max(0.0, self._until - self._loop.clock())
+        return task

@@ -1,0 +1,278 @@
+"""A lease's life on a store: waiting for it, renewing it, and releasing it."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from tenure.core.arguments import AcquireSpec
+from tenure.core.backend import Grants
+from tenure.core.errors import LossReason, Unavailable, UsageError, lost_error
+from tenure.core.held_leases import HeldLeases
+from tenure.core.lease_state import RENEW_AT, LeaseState
+from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime.waiters import look_for_closed_loops
+from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
+from tenure.stores.rules.documents import Draft, Pause, Rule, decode
+from tenure.stores.rules.leases import Claim, Hold, LeaseRules, Refusal
+from tenure.stores.rules.names import NAMES
+from tenure.stores.runner import StoreLoop, Task
+
+logger = logging.getLogger(__name__)
+
+POLL_MIN_S: Final = 0.02
+# Half of the time that the first waiter has to answer.
+POLL_MAX_S: Final = 1.0
+# A waiter that the store wakes still looks this often: messages get lost, and the waiter before it may be dead.
+LOOK_S: Final = 2.0
+# A holder learns of a revocation within this time, if the store does not wake it.
+CONFIRM_EVERY_S: Final = 10.0
+# A process that holds a lease for longer listens for revocations.
+LISTEN_AFTER_S: Final = 0.25
+RENEWAL_TIMEOUT_MIN_S: Final = 0.5
+
+
+class DefaultTimeout(float):
+    """The timeout of a call that named none. Such a call sits out a grace period."""
+
+
+class StoreLease(LeaseState):
+    """A lease, and what the rules know of it."""
+
+    hold: Hold
+    min_s: float
+    renewing = False
+
+
+def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
+    if not isinstance(lease, StoreLease) or lease.owner is not held:
+        raise UsageError("this lease comes from another coordinator", "use the coordinator that granted it")
+    return lease.hold
+
+
+class Holding:
+    """The leases of one process."""
+
+    def __init__(self, loop: StoreLoop, held: HeldLeases, rules: LeaseRules, timeout_s: float) -> None:
+        self.loop = loop
+        self.held = held
+        self.rules = rules
+        self.timeout_s = timeout_s
+        self._warned_of: str | None = None
+        self._looking = False
+        loop.changed = self._changed
+
+    def spawn(self, about: str, rule: Callable[[Task[Any]], Rule[Any]], until: float = 0.0) -> Task[Any]:
+        """Run a rule that nobody waits for. It begins in the loop's next turn, and is tried until ``until`` or for one timeout."""
+        task = Task(self.loop, about, rule, self.timeout_s)
+        task.until = max(task.until, until)
+        self.loop.tasks[task] = None
+        self.loop.start(task, None)
+        return task
+
+    # Acquiring.
+
+    def acquire(self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft], Refusal | None] | None = None) -> Task[Grants]:
+        """Get all names of ``spec``, or none."""
+        claims = [Claim(name.decode(), self.rules.documents.new_id(), spec, veto) for name in spec.names]
+        wait_until = self.loop.clock() + spec.wait_ms / 1000
+        about = "acquire " + ", ".join(repr(claim.name) for claim in claims)
+        task: Task[Grants] = Task(self.loop, about, functools.partial(self._acquire, claims, wait_until), timeout_s, waits=True)
+        task.until += spec.wait_ms / 1000
+        task.ended, task.undo = functools.partial(self._acquired, claims), self._give_back
+        return task
+
+    def _acquire(self, claims: list[Claim], wait_until: float, task: Task[Grants]) -> Rule[Grants]:
+        """Wait for one name with empty hands, then take the others in order. If one is taken, give all back and wait for that one."""
+        ordered = sorted(claims, key=lambda claim: claim.name)
+        awaited = ordered[0]
+        while True:
+            for claim in ordered:
+                if claim is not awaited and (claim.tokens or claim.queued):
+                    yield from self.rules.withdraw(claim)
+            holds: dict[str, Hold] = {}
+            for claim in (awaited, *(each for each in ordered if each is not awaited)):
+                hold = yield from self._wait(task, claim, 0.0 if holds else wait_until)
+                if hold is None:
+                    awaited = claim
+                    break
+                holds[claim.name] = hold
+            else:
+                if self.loop.clock() < min(hold.deadline for hold in holds.values()):
+                    return [self._lease(claim.spec, holds[claim.name]) for claim in claims]
+                continue
+            for claim in ordered:
+                if claim.name in holds:
+                    yield from self.rules.withdraw(claim)
+            if self.loop.clock() >= wait_until:
+                return None
+            yield Pause(self.loop.random.uniform(0.0, POLL_MIN_S))
+
+    def _wait(self, task: Task[Grants], claim: Claim, wait_until: float) -> Rule[Hold | None]:
+        loop, poll_s, turn = self.loop, POLL_MIN_S, ""
+        task.listen(NAMES + claim.name, claim.id)
+        while True:
+            waits = loop.clock() < wait_until
+            got = yield from self.rules.attempt(claim, waits)
+            if isinstance(got, Hold):
+                return got
+            if got.why == "again":
+                continue
+            if got.why == "grace":
+                yield from self.sit_out(task, f"acquire {claim.name!r}", got.seconds)
+                continue
+            if waits:
+                loop.listen()
+                pause_s = min(LOOK_S if loop.listening else poll_s, wait_until - loop.clock())
+            elif got.why == "line" and turn in ("", got.turn) and loop.clock() + poll_s + POLL_MIN_S < task.until:
+                # The name is free. A dead waiter must not make a caller skip its work, so see whether the first one answers.
+                turn, pause_s = got.turn, poll_s
+            else:
+                return None
+            poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
+            yield Pause(max(0.001, min(pause_s, got.seconds)))
+
+    def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
+        """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
+        loop, epoch = self.loop, self.rules.grace.noted
+        hint = "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
+        if self._warned_of != epoch:
+            self._warned_of = epoch
+            logger.warning("store.grace store=%s grants_in_s=%.1f hint=%s", loop.target.shown, grace_s, hint)
+        if isinstance(task.timeout_s, DefaultTimeout):
+            task.until = max(task.until, loop.clock() + grace_s + task.timeout_s)
+        elif loop.clock() + min(grace_s, POLL_MAX_S) >= task.until:
+            raise Unavailable(f"{about}: {loop.target.shown} grants nothing for another {grace_s:.1f} s", hint)
+        yield Pause(min(grace_s, POLL_MAX_S))
+
+    def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
+        entry, trust_s = hold.entry, self.rules.grace.trust_s(hold.epoch)
+        lease = StoreLease(self.held, hold.name.encode(), b"", entry["token"], entry["slot"], spec.node_id, spec.lease_ms, spec.auto_extend)
+        lease.hold, lease.min_s, lease.free_early = hold, spec.min_ms / 1000, spec.free_early
+        lease.granted_ms = round(min(spec.lease_ms, trust_s * 1000))
+        lease.renew = functools.partial(self._renew_soon, lease)
+        lease.renew_every_s = min(CONFIRM_EVERY_S, (lease.granted_ms / 1000 if spec.auto_extend else trust_s) * RENEW_AT)
+        self._prolong(lease)
+        before = hold.previous if spec.wait_ms else None
+        self.held.add(lease, None, f" after={before['reason'] or before['kind']} previous={before['node']}" if before else "")
+        if not self._looking:
+            self._looking = True
+            self.loop.call_later(LISTEN_AFTER_S, self._look)
+        return lease
+
+    def _look(self) -> None:
+        self._looking = False
+        look_for_closed_loops()
+        if self.held.leases:
+            self.loop.listen()
+
+    def _acquired(self, claims: list[Claim], error: BaseException | None) -> None:
+        for claim in claims if error is not None else ():
+            if claim.tokens or claim.queued:
+                until = self.loop.clock() + claim.spec.lease_ms / 1000
+                self.spawn(f"withdraw from {claim.name!r}", functools.partial(self._withdraw, claim), until)
+
+    def _withdraw(self, claim: Claim, task: Task[None]) -> Rule[None]:
+        return self.rules.withdraw(claim)
+
+    def _give_back(self, leases: Grants) -> None:
+        for lease in leases or ():
+            if lease.give_back() is not None:
+                self.loop.start(self.release(lease, Outcome.NOT_STARTED), None)
+
+    # Holding.
+
+    def _prolong(self, lease: StoreLease) -> None:
+        hold = lease.hold
+        lease.runs_until = hold.end if hold.end - self.loop.clock() > self.rules.grace.trust_s(hold.epoch) * (1 - CLOCK_DRIFT) else 0.0
+        lease.prolong(hold.deadline)
+
+    def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:
+        """Run a rule that asks about a lease, and tell the holder. Returns whether the lease goes on."""
+        if lease.given_back or lease.spent():
+            return False
+        reason = yield from rule
+        if lease.given_back or lease.spent():
+            return False
+        if reason is not None:
+            self.held.lose(lease, reason)
+            return False
+        self._prolong(lease)
+        grace = self.rules.grace
+        if lease.hold.epoch != grace.noted:
+            # The sooner the root has the new epoch, the sooner its grace period is over.
+            grace.noted = lease.hold.epoch
+            self.spawn("note the epoch", lambda _: grace.left())
+        return True
+
+    def _renew(self, lease: StoreLease, seconds: float, by_hand: bool) -> Rule[bool]:
+        renewed = yield from self._confirm(lease, self.rules.renew(lease.hold, seconds, by_hand=by_hand))
+        if renewed:
+            lease.renewed_at = self.loop.clock()
+        return renewed
+
+    def _renew_soon(self, lease: StoreLease) -> None:
+        def ended(error: BaseException | None) -> None:
+            lease.renewing = False
+
+        if not lease.renewing and (lease.auto_extend or lease.runs_until or lease.remaining() > lease.renew_every_s):
+            lease.renewing = True
+            seconds = lease.lease_ms / 1000 if lease.auto_extend else 0.0
+            task = self.spawn(f"renew {lease.shown!r}", lambda _: self._renew(lease, seconds, False), lease.deadline())
+            # A dead connection must leave time for another one.
+            task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
+            task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
+            task.wanted, task.ended, task.background = lambda: lease.key in self.held.leases, ended, True
+
+    def extend(self, lease: LeaseState, lease_ms: int) -> Task[ExtendOutcome]:
+        assert isinstance(lease, StoreLease)
+
+        def rule(task: Task[ExtendOutcome]) -> Rule[ExtendOutcome]:
+            if lease.over() or not (yield from self._renew(lease, lease_ms / 1000, True)):
+                return NotHeld()
+            lease.warned = False
+            return Extended(lease.remaining())
+
+        task = Task(self.loop, f"extend {lease.shown!r}", rule, self.timeout_s)
+        task.instead = Unknown()
+        return task
+
+    def _look_at(self, lease: StoreLease) -> Rule[LossReason | None]:
+        key = NAMES + lease.shown
+        seen = yield from self.rules.documents.read(key)
+        return (yield from self.rules.verify(lease.hold, decode(key, seen), seen.epoch))
+
+    def _verify(self, lease: StoreLease, task: Task[None]) -> Rule[None]:
+        if not lease.over():
+            yield from self._confirm(lease, self._look_at(lease))
+        if lease.over() and lease.reason:
+            raise lost_error(lease.shown, lease.token, lease.reason, lease.detail)
+
+    def verify(self, lease: LeaseState) -> Task[None]:
+        assert isinstance(lease, StoreLease)
+        return Task(self.loop, f"verify {lease.shown!r}", functools.partial(self._verify, lease), self.timeout_s)
+
+    def _changed(self, key: str) -> None:
+        for lease in list(self.held.leases.values()):
+            if key in ("", NAMES + lease.shown):
+                task = self.verify(lease)
+                task.background = True
+                self.loop.start(task, None)
+
+    def release(self, lease: LeaseState, outcome: Outcome) -> Task[bool]:
+        assert isinstance(lease, StoreLease)
+        about = f"release {lease.shown!r}"
+
+        def rule(task: Task[bool]) -> Rule[bool]:
+            self.held.remove(lease)
+            return self.rules.release(lease.hold, outcome, lease.min_s)
+
+        def ended(error: BaseException | None) -> None:
+            if getattr(error, "retryable", False) and self.loop.clock() < lease.hold.end:
+                self.spawn(about, rule, lease.hold.end)
+
+        task = Task(self.loop, about, rule, self.timeout_s)
+        task.ended = ended
+        return task
