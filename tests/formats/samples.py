@@ -131,7 +131,8 @@ def raft() -> Samples:
 
 def own_records() -> Samples:
     yield "keys", [log_key("job"), control_key("job"), record_key("job")]
-    yield "runs of a schedule", RunLog().begin(1_000, 2_000, "host:1", 3).end(4_000, "completed").begin(5_000, 6_000, "host:2", 7).encode()
+    first = RunLog().begin(1_000, 1_000, 2_000, "host:1", 3).end(4_000, "completed")
+    yield "runs of a schedule", first.begin(5_000, 5_000, 6_000, "host:2", 7).encode()
     yield "control of a schedule", Control(True, 1_000, 2).encode()
     yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import tenure
-from tenure.jobs import RunState
+from tenure.jobs import Job, RunState
 
 QUICK = tenure.JobOptions(backoff=(0, 0), poll=0.01)
 DAY = 24 * 3600
@@ -47,3 +47,8 @@ def only(coordinator: tenure.Coordinator, name: str = "job") -> RunState:
 
 def states(coordinator: tenure.Coordinator, name: str = "job") -> dict[str, str]:
     return {run.id: run.state for run in coordinator.jobs.runs(name)}
+
+
+def stepping(coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any) -> Job:
+    """One process's copy of a job with one step."""
+    return tenure.job(coordinator, "job", version=version, options=QUICK)(lambda run: run.step(step, do, **terms))

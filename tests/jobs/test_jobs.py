@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import sys
 import threading
 import uuid
 from dataclasses import replace
@@ -14,6 +16,7 @@ import pytest
 import tenure
 from tenure.core.records import Records
 from tenure.jobs import AsyncRun, Run
+from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import DAY, QUICK, Service, only, pages, states
 from tests.support import eventually
 
@@ -72,6 +75,20 @@ def test_item_with_one_step_takes_three_writes_of_one_small_record(
     assert [key for key, _ in written].count("job/open/job/night") == 2 + 3 * 200
     assert len(written) < 3 * 200 + 10
     assert max(size for _, size in written) < 800
+
+
+def test_memory_of_a_loop_does_not_grow_with_its_items() -> None:
+    blocks: list[int] = []
+
+    def work(run: Run, item: int) -> None:
+        run.step("charge", str)
+        if item % 1000 == 100:
+            gc.collect()
+            blocks.append(sys.getallocatedblocks())
+
+    with plain() as coordinator:
+        tenure.job(coordinator, "job", each=lambda run, after: range((after or 0) + 1, 1101)[:100])(work).run("night")
+    assert blocks[1] - blocks[0] < 500
 
 
 def test_error_is_retried_until_the_tries_are_used_up_and_retry_begins_anew(coordinator: tenure.Coordinator) -> None:

@@ -156,7 +156,8 @@ class Control:
             raise _foreign(control_key(name)) from None
 
     def encode(self) -> bytes:
-        return json.dumps(asdict(self)).encode()
+        later = ("requested_ms", "below")
+        return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
 
     def requests(self, newest: Record | None) -> bool:
         """Whether somebody asked for a run, and none has begun since. ``newest``: the record of the newest run."""

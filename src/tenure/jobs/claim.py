@@ -54,7 +54,7 @@ class Definition:
     Attributes:
         shared: the names that each run holds besides its own.
         stopping: set when no further run or item may begin.
-        probe: called before and after each step's call. ``tenure.testing`` crashes a run here.
+        probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
     """
 
     ledger: Ledger
@@ -65,7 +65,7 @@ class Definition:
     options: JobOptions
     zone: tzinfo
     stopping: threading.Event = field(default_factory=threading.Event)
-    probe: Callable[[str, str], None] = lambda when, step: None
+    probe: Callable[[str, str], object] = lambda when, step: None
 
     @property
     def poll(self) -> float:

@@ -145,6 +145,7 @@ async def _call(claim: Claim, *args: object) -> Halt | None:
         value = await claim.job.call(claim.job.function, _run_for(claim, steps), *args)
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
             raise Halt("failed", "the job's function returned a generator, whose body has not run")
+        claim.job.probe("end", "")
     except (Halt, Gone) as halt:
         steps.halt = steps.halt or halt
     except (Exception, SystemExit) as error:

@@ -174,9 +174,13 @@ class Worker(ABC):
             await self._submit(run)
             if leases is not None:
                 await work(self._job, leases, id)
-        found, marker = await self._ledger.run(id), await self._ledger.marker(id)
+        state = await self._state_of(run)
         if not self.started and self._sweep_is_due():
             await self._sweep()
+        return state
+
+    async def _state_of(self, run: RunRecord) -> RunState:
+        found, marker = await self._ledger.run(run.id), await self._ledger.marker(run.id)
         return (marker if marker is not None and (found is None or marker.ends(found)) else found or run).shown(self.name)
 
     # Working.
@@ -231,7 +235,7 @@ class Worker(ABC):
             with self._counting:
                 self._busy -= 1
 
-    async def _work_on_next(self, *, queue: bool = True) -> bool:
+    async def _work_on_next(self) -> bool:
         """Try one run. Returns whether it is worth trying another one now."""
         job, ledger = self._job, self._ledger
         if (id := self._finder.take()) is None:
@@ -247,7 +251,7 @@ class Worker(ABC):
                 return True
             if await job.paused(run):
                 return False
-            async with leases_of(job, id, min(job.poll, 1.0) if queue and self._queues else 0.0) as leases:
+            async with leases_of(job, id, min(job.poll, 1.0) if self._queues else 0.0) as leases:
                 if leases is None:
                     # If a shared name is taken, it is taken for all runs.
                     return not job.shared

@@ -1,0 +1,37 @@
+"""``program_billing ENDPOINTS DIRECTORY``: bills the tenants that are files in ``tenants/``, until TERM. Effects are lines in files."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+
+import tenure
+from tenure.jobs import Run
+
+directory = Path(sys.argv[2])
+
+
+def tenants(run: Run, after: str | None) -> list[str]:
+    """The loop waits for more tenants until it has passed ``zz``, the last one."""
+    while not (page := sorted(path.name for path in (directory / "tenants").glob(f"{run.id}-*") if path.name > (after or ""))[:5]):
+        if after == f"{run.id}-zz":
+            break
+        time.sleep(0.01)
+    return page
+
+
+def append(name: str, line: str) -> None:
+    with (directory / name).open("a") as file:
+        file.write(line + "\n")
+    time.sleep(0.005)
+
+
+def bill(run: Run, tenant: str) -> None:
+    run.step("charge", lambda key: append("charges", f"{tenant} {key}"), key_lasts=3600)
+    run.step("mail", lambda key: append("mails", f"{tenant} {key}"))
+
+
+coordinator = tenure.connect(sys.argv[1])
+options = tenure.JobOptions(lease_time=1, poll=0.05, backoff=(0.01, 0.1))
+tenure.serve(coordinator, tenure.job(coordinator, directory.name, each=tenants, options=options)(bill))

@@ -1,0 +1,478 @@
+"""What can go wrong around a step: freezes, expired keys, other versions, late answers, backups and full records."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.records import Records
+from tenure.core.runtime.steps import without_loop
+from tenure.errors import VersionConflictError
+from tenure.jobs import Doubt, Job, Run
+from tenure.jobs.sweep import sweep
+from tenure.testing import Crash, FakeCoordinator, JobDriver
+from tests.contract.support_backend import plain
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, kill, only, pages, states, stepping
+
+pytestmark = pytest.mark.fast
+
+LEASE = "job/job/a"
+
+
+def crash(job: Job, id: str = "a") -> None:
+    with pytest.raises(Killed):
+        job.run(id)
+
+
+def doubt_of(coordinator: tenure.Coordinator) -> Doubt:
+    doubt = only(coordinator).doubt
+    assert doubt is not None
+    return doubt
+
+
+def frozen(fake: FakeCoordinator, meanwhile: Callable[[], object], then: Callable[[str], Any]) -> Callable[[str], Any]:
+    """A call that freezes after the last check of the lease, until others have gone on."""
+
+    def do(key: str) -> Any:
+        assert fake.lose(LEASE) == 1
+        meanwhile()
+        return then(key)
+
+    return do
+
+
+def before_write(monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1) -> None:
+    put, left = Records.put, [times]
+
+    def interrupted(self: Records, key: str, value: bytes, **options: Any) -> Any:
+        if left[0] and when(key, value):
+            left[0] -= 1
+            act()
+        return put(self, key, value, **options)
+
+    monkeypatch.setattr(Records, "put", interrupted)
+
+
+class Charges(Service):
+    def __call__(self, key: str) -> str:
+        return self.charge("ada", key)
+
+    def and_dies(self, key: str) -> None:
+        kill(self(key))
+
+
+# Freezes.
+
+
+def test_frozen_sender_settles_the_doubt_that_a_lookup_could_not(tenure_fake: FakeCoordinator) -> None:
+    charges, seen = Charges(), []
+    successor = stepping(tenure_fake, charges, lookup=charges.by_key.get)
+    stepping(tenure_fake, frozen(tenure_fake, lambda: seen.append(successor.run("a").state), charges)).run("a")
+    assert (seen, only(tenure_fake).state) == (["in_doubt"], "ready")
+    assert successor.run("a").state == "done"
+    assert (charges.effects, tenure_fake.jobs.twice()) == ({"ada": 1}, [])
+
+
+def test_sender_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
+    charges = Charges()
+    successor = JobDriver(stepping(tenure_fake, charges, lookup=charges.by_key.get, repeat_after=60))
+
+    def meanwhile() -> None:
+        successor.advance(59)
+        assert not charges.effects
+        successor.advance(2)
+
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
+    (listed,) = tenure_fake.jobs.twice("job")
+    assert (charges.effects, listed.id, listed.step, [listed.key]) == ({"ada": 2}, "a", "charge", list(charges.by_key))
+
+
+def test_sender_that_loses_its_lease_before_the_call_says_so_and_does_not_call(tenure_fake: FakeCoordinator) -> None:
+    charges = Charges()
+    sender = stepping(tenure_fake, kill)
+    sender._job.probe = lambda when, step: tenure_fake.lose(LEASE)
+    sender.run("a")
+    assert stepping(tenure_fake, charges).run("a").state == "done"
+    assert charges.effects == {"ada": 1}
+
+
+def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids: list[str] = []
+    job = tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id))
+    sleeper, other = JobDriver(job), JobDriver(job)
+
+    def freeze() -> None:
+        tenure_fake.lose("job")
+        other.advance(500)
+
+    before_write(monkeypatch, lambda key, _: key.startswith("job/open/"), freeze)
+    sleeper.advance(10)
+    other.advance(10)
+    assert len(ids) == len(set(ids)) > 40
+    assert ids[0] not in [run.id for run in tenure_fake.jobs.runs("job", state="done")]
+
+
+# Keys that expire.
+
+
+@pytest.mark.parametrize(("outage", "state"), [(89, "done"), (91, "in_doubt")])
+def test_call_is_repeated_only_while_its_key_lasts(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
+    charges = Charges(knows_keys=True)
+    crash(stepping(tenure_fake, charges.and_dies, key_lasts=100))
+    tenure_fake.clock.advance(outage)
+    # A longer life in a later release does not hold for the key that was sent.
+    assert stepping(tenure_fake, charges, key_lasts=DAY).run("a").state == state
+
+
+def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fake: FakeCoordinator) -> None:
+    calls: list[float] = []
+
+    def times_out(key: str) -> None:
+        calls.append(tenure_fake.clock.now())
+        raise TimeoutError
+
+    job = tenure.job(tenure_fake, "job", options=tenure.JobOptions(tries=50))(lambda run: run.step("charge", times_out, key_lasts=100))
+    with JobDriver(job) as driver:
+        driver.run("a")
+        driver.advance(3600)
+    assert only(tenure_fake).state == "in_doubt"
+    assert calls[-1] - calls[0] < 90
+    assert all(0.49 <= (later - earlier) / 2**number <= 1.01 for number, (earlier, later) in enumerate(itertools.pairwise(calls)))
+    assert len(calls) >= 7
+
+
+@pytest.mark.parametrize("repeated", [True, False])
+def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenure_fake: FakeCoordinator, repeated: bool) -> None:
+    charges = Charges()
+    successor = stepping(tenure_fake, charges, key_lasts=100)
+
+    def meanwhile() -> None:
+        if repeated:
+            successor.run("a")
+        tenure_fake.clock.advance(101)
+
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges), key_lasts=100).run("a")
+    assert successor.run("a").state == "done"
+    assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.twice()) == 1 + repeated
+
+
+def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(coordinator: tenure.Coordinator) -> None:
+    job = stepping(coordinator, lambda key: 1 / 0, key_lasts=math.inf)
+    assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
+    assert len(coordinator.records.get("job/open/job/a").value) < 900  # type: ignore[union-attr]
+    coordinator.jobs.resolve("job", "a", done=True)
+    assert job.run("a").state == "done"
+
+
+def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenure.Coordinator) -> None:
+    keys: list[str] = []
+
+    def do(key: str) -> None:
+        keys.append(key)
+        if key == keys[0]:
+            raise OSError("500")
+
+    job = stepping(coordinator, do, key_lasts=DAY)
+    assert [job.run("a").state for _ in range(10)][-1] == "in_doubt"
+    coordinator.jobs.resolve("job", "a", done=False, new_key=True)
+    assert job.run("a").state == "done"
+    assert (len(keys), len(set(keys))) == (11, 2)
+
+
+# Items.
+
+
+def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator) -> None:
+    done: list[int] = []
+    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), options=replace(QUICK, tries=3))(
+        lambda run, item: kill() if item == 2 else done.append(item)
+    )
+    for _ in range(3):
+        crash(job)
+    assert job.run("a").state == "done"
+    assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
+
+
+def test_begun_item_is_finished_although_it_has_left_the_list(tenure_fake: FakeCoordinator) -> None:
+    tenants, mailed = [1, 2, 3], []
+
+    def bill(run: Run, tenant: int) -> None:
+        if tenant == 2 and 2 in tenants:
+            tenants[:] = [0, 1, 4]
+        run.step("mail", lambda key: mailed.append(tenant), key_lasts=DAY)
+
+    job = tenure.job(tenure_fake, "job", each=pages(tenants))(bill)
+    assert JobDriver(job, Crash("before", skip=1)).run("a").state == "done"
+    assert mailed == [1, 2, 4]
+
+
+def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordinator) -> None:
+    job = tenure.job(coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [])(lambda run, item: 1 / 0)
+    job.submit("a:1")
+    assert job.run("a").state == "failed"
+    assert job.run("a:1").state == "done"
+    coordinator.jobs.retry("job", "a")
+    assert job.run("a").state == "done"
+    assert states(coordinator) == {"a:1": "waiting"}
+
+
+# Submitting twice.
+
+
+def test_submit_of_a_running_id_changes_nothing(coordinator: tenure.Coordinator) -> None:
+    answers: list[object] = []
+    job: Job = tenure.job(coordinator, "job")(lambda run, *args: answers.extend([job.submit("a", 2), job.run("a").state, args]))
+    assert job.run("a", 1).state == "done"
+    assert answers == [False, "running", (1,)]
+
+
+def test_submit_while_the_same_id_finishes_does_not_run_it_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    charges = Charges()
+    job = stepping(coordinator, charges)
+    before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: job.run("a"))
+    assert not job.submit("a")
+    assert job.run("a").state == "done"
+    assert (charges.effects, states(coordinator)) == ({"ada": 1}, {})
+
+
+def test_one_of_two_callers_at_once_submits(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, answers = stepping(coordinator, str), []
+    before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: answers.append(job.submit("a")))
+    answers.append(job.submit("a"))
+    assert answers == [True, False]
+
+
+# Other versions.
+
+
+def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenure.Coordinator) -> None:
+    charges = Charges()
+    crash(tenure.job(coordinator, "job")(lambda run: kill(run.step("charge", charges))))
+    state = stepping(coordinator, charges, "pay", version=2).run("a")
+    assert (state.state, charges.effects) == ("failed", {"ada": 1})
+    assert "'charge'" in str(state.error)
+
+
+@pytest.mark.parametrize("instead", [lambda run: None, lambda run: run.step("pay", kill)])
+def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(coordinator: tenure.Coordinator, instead: Any) -> None:
+    crash(stepping(coordinator, kill, key_lasts=DAY))
+    tenure.job(coordinator, "job")(instead).run("a")
+    assert doubt_of(coordinator).step == "charge"
+
+
+def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.Coordinator) -> None:
+    charges = Charges()
+    old = stepping(coordinator, charges)
+    old.submit("a")
+    crash(tenure.job(coordinator, "job", version=2)(lambda run: kill(run.step("charge", charges))))
+    assert (old.run("a").version, only(coordinator).state, old.run("b").state) == (2, "ready", "done")
+    coordinator.jobs.retry("job", "a", version=1)
+    assert old.run("a").state == "done"
+    assert charges.effects == {"ada": 2}
+
+
+def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: tenure.Coordinator) -> None:
+    old, new = stepping(coordinator, str), stepping(coordinator, str, version=2)
+    old.submit("a")
+    coordinator.jobs.pause("job", below=2)
+    assert [old.run("a").state, old.run("b").state, new.run("a").state] == ["ready", "ready", "done"]
+    coordinator.jobs.resume("job")
+    assert old.run("b").state == "done"
+
+
+# Answers.
+
+
+def test_first_answer_stands_and_an_overruled_sender_lists_itself(tenure_fake: FakeCoordinator) -> None:
+    charges = Charges()
+    successor = stepping(tenure_fake, charges)
+
+    def meanwhile() -> None:
+        successor.run("a")
+        tenure_fake.jobs.resolve("job", "a", done=False)
+        tenure_fake.jobs.resolve("job", "a", done=False)
+        with pytest.raises(VersionConflictError, match="not done, from a person"):
+            tenure_fake.jobs.resolve("job", "a", done=True)
+        successor.run("a")
+
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
+    assert (charges.effects, len(tenure_fake.jobs.twice())) == ({"ada": 2}, 1)
+
+
+def test_sender_that_answers_first_stops_a_person_and_a_repeat(tenure_fake: FakeCoordinator) -> None:
+    charges = Charges()
+    successor = stepping(tenure_fake, charges)
+    stepping(tenure_fake, frozen(tenure_fake, lambda: successor.run("a"), charges)).run("a")
+    with pytest.raises(VersionConflictError, match="done, from a sender"):
+        tenure_fake.jobs.resolve("job", "a", done=False)
+    assert (successor.run("a").state, charges.effects) == ("done", {"ada": 1})
+
+
+def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    crash(stepping(tenure_fake, kill))
+    put = Records.put
+
+    def sender_is_first(self: Records, key: str, value: bytes, **options: Any) -> Any:
+        if key.startswith("job/verdict/"):
+            put(self, key, b'{"format":1,"done":true,"by":"sender","at":0}')
+        return put(self, key, value, **options)
+
+    monkeypatch.setattr(Records, "put", sender_is_first)
+    assert stepping(tenure_fake, kill, lookup=lambda key: None, repeat_after=0).run("a").state == "done"
+
+
+def test_stale_answer_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
+    """On a backend where each name counts its own tokens, an item's own run meets the tokens of its loop again."""
+    job = tenure.job(coordinator, "job", each=pages([1]), options=QUICK)(lambda run, item: run.step("charge", lambda key: 1 / 0))
+    job.run("a")
+    tokens: list[int] = []
+    for _ in range(3):
+        assert job.run("a:1").state == "in_doubt"
+        for stale in tokens:
+            with pytest.raises(VersionConflictError):
+                coordinator.jobs.resolve("job", "a:1", done=False, token=stale)
+        tokens.append(doubt_of(coordinator).token)
+        coordinator.jobs.resolve("job", "a:1", done=False, token=tokens[-1])
+        assert job.run("a:1").state == "waiting"
+
+
+def test_not_sent_settles_only_the_senders_own_call(tenure_fake: FakeCoordinator) -> None:
+    def refused(key: str) -> None:
+        raise tenure.NotDone
+
+    crash(stepping(tenure_fake, kill, key_lasts=100))
+    stepping(tenure_fake, refused, key_lasts=100).run("a")
+    stepping(tenure_fake, frozen(tenure_fake, lambda: None, refused), key_lasts=100).run("a")
+    tenure_fake.clock.advance(100)
+    assert stepping(tenure_fake, kill, key_lasts=100).run("a").state == "in_doubt"
+
+
+def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator) -> None:
+    found: dict[str, str] = {}
+    with JobDriver(stepping(tenure_fake, lambda key: None, lookup=found.get), Crash("after")) as driver:
+        driver.run("a")
+        found[doubt_of(tenure_fake).key] = "late"
+        driver.advance(1)
+    assert not states(tenure_fake)
+
+
+# The store.
+
+
+def test_run_from_a_backup_waits_for_a_person(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    charges = Charges()
+    job = stepping(tenure_local, charges)
+    job.submit("a")
+    saved = tenure_local.records.get("job/open/job/a")
+    assert saved is not None
+    monkeypatch.setattr(tenure_local, "history_began", lambda number: float(number > saved.version))
+    state = job.run("a")
+    assert (state.state, "backup" in str(state.error), charges.effects) == ("failed", True, {})
+    tenure_local.jobs.retry("job", "a")
+    assert job.run("a").state == "done"
+
+
+@pytest.mark.parametrize("from_text", [b'"intents":[{', b'"done":true'], ids=["before the intent", "after the call"])
+def test_full_records_delay_a_step_and_leave_no_doubt(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, from_text: bytes
+) -> None:
+    charges, full = Charges(), []
+
+    def refuse() -> None:
+        full.append(True)
+        raise tenure.Unavailable("a limit is reached")
+
+    before_write(monkeypatch, lambda key, value: bool(full) or from_text in value, refuse, times=4)
+    job = stepping(coordinator, charges)
+    job.run("a")
+    assert charges.effects["ada"] == (from_text == b'"done":true')
+    assert (job.run("a").state, charges.effects) == ("done", {"ada": 1})
+
+
+def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: pytest.MonkeyPatch) -> None:
+    with plain() as coordinator:
+        monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_go_back"))
+        assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
+        assert stepping(coordinator, str, key_lasts=DAY).run("b").state == "done"
+        accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(lambda run: run.step("mail", str))
+        assert accepts.run("c").state == "done"
+
+
+def test_id_is_forgotten_after_keep_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages([1]), options=replace(QUICK, keep=100))(
+        lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)
+    )
+    with JobDriver(job) as driver:
+        driver.run("a")
+        driver.run("b")
+        driver.advance(90)
+        assert not job.submit("b")
+        tenure_fake.jobs.resolve("job", "a:1", done=True)
+        tenure_fake.clock.advance(101)
+        without_loop(sweep(job._job))
+        assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
+        driver.advance(0)
+        driver.advance(110)
+    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == ["job/about/job", "job/bell/job"]
+
+
+def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> None:
+    later = tenure_fake.records.put("job/open/job/b", b'{"format":2}')
+    assert JobDriver(stepping(tenure_fake, str)).run("a").state == "done"
+    assert tenure_fake.records.get("job/open/job/b") == later
+
+
+# Mistakes in the function.
+
+
+@pytest.mark.parametrize("result", ["x" * 5000, object(), math.nan], ids=["large", "object", "nan"])
+def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(tenure_local: tenure.Coordinator, result: object) -> None:
+    calls: list[str] = []
+    job = stepping(tenure_local, lambda key: calls.append(key) or result)  # type: ignore[func-returns-value]
+    assert job.run("a").state == "failed"
+    tenure_local.jobs.retry("job", "a")
+    assert (job.run("a").state, len(calls)) == ("done", 1)
+
+
+@pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 13)], ids=["count", "size"])
+def test_step_without_room_for_its_result_is_not_called(tenure_local: tenure.Coordinator, result: str, most: int) -> None:
+    done: list[object] = []
+    job = tenure.job(tenure_local, "job")(lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)])  # type: ignore[func-returns-value]
+    assert ("no room" in str(job.run("a").error), len(done)) == (True, most)
+
+
+async def _never(key: str) -> None:
+    raise AssertionError
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        (lambda run: [run.step("a", str), run.step("a", kill)], "asked for twice"),
+        (lambda run: run.step("a", lambda key: run.step("b", kill)), "during another step"),
+        (lambda run: run.step("a", _never), "tenure.aio.job"),
+        (lambda run: run.step("a", "charged"), "take the key"),
+        (lambda run: run.step("a", kill, repeat_after=5), "without lookup"),
+        (lambda run: (run.step(name, kill) for name in "a"), "generator"),
+    ],
+)
+def test_mistake_in_the_function_fails_the_run_at_once(tenure_local: tenure.Coordinator, function: Any, error: str) -> None:
+    state = tenure.job(tenure_local, "job")(function).run("a")
+    assert (state.state, error in str(state.error)) == ("failed", True)
+
+
+def test_function_cannot_swallow_the_end_of_a_try(tenure_local: tenure.Coordinator) -> None:
+    @tenure.job(tenure_local, "job")
+    def job(run: Run) -> None:
+        for name, do in (("charge", lambda key: 1 / 0), ("receipt", kill)):
+            with contextlib.suppress(BaseException):
+                run.step(name, do)
+
+    assert job.run("a").error == "ZeroDivisionError: division by zero"

@@ -1,0 +1,148 @@
+"""Jobs among real things: processes that are killed and frozen, an outage, and PostgreSQL's row locks."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.jobs import Run
+from tenure.testing import FakeCoordinator
+from tests.cli.support_cli import environ
+from tests.jobs.support_jobs import QUICK, Service, pages, states, stepping
+from tests.support import eventually
+from tests.support_cluster import NodeGroup
+
+
+class Workers:
+    def __init__(self, endpoints: str, directory: Path) -> None:
+        self.directory = directory
+        self.running: list[subprocess.Popen[bytes]] = []
+        self._command = [sys.executable, "-m", "tests.jobs.program_billing", endpoints, str(directory)]
+        (directory / "tenants").mkdir()
+
+    def start(self) -> None:
+        self.running.append(subprocess.Popen(self._command, env=environ()))
+
+    def holder(self, coordinator: tenure.Coordinator) -> subprocess.Popen[bytes]:
+        """The process that works on the run, once it has made some progress."""
+        before = len(self.lines("mails"))
+        eventually(lambda: len(self.lines("mails")) > before + 2, 30)
+        leader = coordinator.state(f"job/{self.directory.name}/a", consistent=True).leader
+        return next(process for process in self.running if leader and leader.node_id.endswith(f":{process.pid}"))
+
+    def add(self, *tenants: object) -> None:
+        for tenant in tenants:
+            (self.directory / "tenants" / f"a-{tenant:0>4}".replace("00zz", "zz")).touch()
+
+    def lines(self, name: str) -> list[str]:
+        path = self.directory / name
+        return path.read_text().splitlines() if path.exists() else []
+
+
+@pytest.fixture
+def workers(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Workers]:
+    yield (made := Workers(tenure_group.endpoints, tmp_path))
+    for process in made.running:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.timeout(120)
+def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(
+    tenure_coordinator: tenure.Coordinator, workers: Workers
+) -> None:
+    jobs, name = tenure_coordinator.jobs, workers.directory.name
+    workers.add(0, 1)
+    (workers.directory / "tenants" / "a-0001").unlink()
+    for _ in range(4):
+        workers.start()
+    tenure.job(tenure_coordinator, name)(print).submit("a")
+    for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
+        workers.add(*range(turn * 40 + 2, turn * 40 + 42))
+        holder = workers.holder(tenure_coordinator)
+        holder.send_signal(number)
+        if number == signal.SIGSTOP:
+            eventually(lambda holder=holder: _has_lost(tenure_coordinator, name, holder.pid), 30)  # type: ignore[misc]
+            holder.send_signal(signal.SIGCONT)
+    workers.add("zz")
+    eventually(lambda: set(states(tenure_coordinator, name).values()) <= {"in_doubt"}, 60)
+    doubts = [run.doubt for run in jobs.runs(name) if run.doubt]
+    assert [doubt.step for doubt in doubts] in [["mail"] * count for count in range(4)]
+    for doubt in doubts:
+        jobs.resolve(name, doubt.id, done=any(line.endswith(doubt.key) for line in workers.lines("mails")), token=doubt.token)
+    eventually(lambda: not states(tenure_coordinator, name), 30)
+    once = Counter(path.name for path in (workers.directory / "tenants").iterdir())
+    assert Counter(line.split()[0] for line in workers.lines("mails")) == once
+    # The service knows keys: it counts a tenant once for each key.
+    assert Counter(line.split()[0] for line in set(workers.lines("charges"))) == once
+    assert jobs.twice(name) == []
+
+
+def _has_lost(coordinator: tenure.Coordinator, name: str, pid: int) -> bool:
+    leader = coordinator.state(f"job/{name}/a", consistent=True).leader
+    return leader is not None and not leader.node_id.endswith(f":{pid}")
+
+
+def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(tenure_coordinator: tenure.Coordinator, workers: Workers) -> None:
+    name = workers.directory.name
+    workers.add(*range(2000))
+    workers.start()
+    tenure.job(tenure_coordinator, name)(print).submit("a")
+    holder = workers.holder(tenure_coordinator)
+    holder.terminate()
+    assert holder.wait(20) == 0
+    (run,) = tenure_coordinator.jobs.runs(name)
+    assert (run.state, run.tries) == ("ready", 0)
+    assert [workers.lines(kind)[-1].split()[0] for kind in ("charges", "mails")] == [run.after] * 2
+
+
+def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -> None:
+    service, inside, cut_off = Service(), threading.Event(), threading.Event()
+
+    def charge(run: Run, item: int, key: str) -> str:
+        if item == 1:
+            inside.set()
+            assert run.lease.lost.wait(20)
+            cut_off.set()
+        return service.charge(item, key)
+
+    with FakeCoordinator(real_time=True, timeout=0.2) as coordinator:
+        job = tenure.job(coordinator, "job", each=pages([1, 2]), options=replace(QUICK, lease_time=0.5))(
+            lambda run, item: run.step("charge", lambda key: charge(run, item, key))
+        )
+        with job:
+            job.submit("a")
+            assert inside.wait(20)
+            with coordinator.outage():
+                assert cut_off.wait(20)
+                for _ in range(2):
+                    with pytest.raises(tenure.Unavailable):
+                        coordinator.records.get("anything")
+                assert service.effects == {1: 1}
+            eventually(lambda: coordinator.ready(timeout=20) and not states(coordinator), 20)
+    assert service.effects == {1: 1, 2: 1}
+
+
+def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(postgres: str, tenure_fake: FakeCoordinator) -> None:
+    psycopg = pytest.importorskip("psycopg")
+    with psycopg.connect(postgres, autocommit=True) as database:
+        database.execute("CREATE TABLE charges (key text PRIMARY KEY, worker text)")
+
+        def charge(worker: str, key: str) -> None:
+            with psycopg.connect(postgres, options="-c idle_in_transaction_session_timeout=300") as connection:
+                connection.execute("INSERT INTO charges VALUES (%s, %s) ON CONFLICT DO NOTHING", (key, worker))
+                if worker == "frozen":
+                    tenure_fake.lose("job/job/a")
+                    assert stepping(tenure_fake, lambda key: charge("successor", key), key_lasts=60).run("a").state == "done"
+
+        stepping(tenure_fake, lambda key: charge("frozen", key), key_lasts=60).run("a")
+        assert database.execute("SELECT worker FROM charges").fetchall() == [("successor",)]
