@@ -93,7 +93,7 @@ def armed(loop: asyncio.AbstractEventLoop) -> list[str]:
     handles = [handle for _, _, handle in loop._later if not handle.cancelled()]  # type: ignore[attr-defined]
     set_by_envs = [handle._args[1] for handle in handles if getattr(handle._callback, "__func__", None) is SimEnv._fire]
     functions = [getattr(function, "__func__", None) for function in set_by_envs]
-    return [f.__qualname__ for f in functions if f is not None and f.__module__.startswith("tenure.cluster.client")]
+    return [f.__qualname__ for f in functions if f is not None and f.__module__.startswith(("tenure.cluster.client", "tenure.core"))]
 
 
 def story(tell: Callable[[World], Awaitable[T]], *, seed: int = 1, timeout: float = 5.0, leaks: bool = True) -> T:

@@ -234,7 +234,7 @@ def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.Log
     async def tell(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
-        with caplog.at_level(logging.WARNING, "tenure.cluster.client"):
+        with caplog.at_level(logging.WARNING, "tenure"):
             await world.advance(7.8)
             assert not caplog.records
             await world.advance(0.3)

@@ -120,7 +120,7 @@ def test_an_error_of_the_with_block_wins_over_a_failed_release(caplog: pytest.Lo
         # The work is done. The log says that the release is not confirmed.
         assert await quiet() == "done"
 
-    with caplog.at_level(logging.WARNING, "tenure.cluster.client"):
+    with caplog.at_level(logging.WARNING, "tenure"):
         story(tell, timeout=1.0)
     assert any("release_unconfirmed" in record.getMessage() for record in caplog.records)
 
@@ -238,7 +238,7 @@ def test_a_dropped_lease_is_logged_and_stays_held(caplog: pytest.LogCaptureFixtu
         await kept.release()
         await world.aio.close(limit=0)
 
-    with caplog.at_level(logging.WARNING, "tenure.cluster.client"):
+    with caplog.at_level(logging.WARNING, "tenure"):
         story(tell, leaks=False)
     dropped = [record.getMessage() for record in caplog.records if "handle_dropped" in record.getMessage()]
     assert len(dropped) == 1

@@ -115,7 +115,7 @@ def test_the_name_is_held_until_the_action_has_ended_and_free_then(ways: Coordin
 
 @pytest.mark.shows("rule 4")
 def test_the_name_is_free_after_every_other_way_out(ways: Coordinators, form: Form, name: str) -> None:
-    # In a task, SystemExit and KeyboardInterrupt end the whole event loop. ``tests/tenure`` tests them with loops of its own.
+    # In a task, SystemExit and KeyboardInterrupt end the whole event loop. ``tests/electors`` tests them with loops of its own.
     others = [SystemExit(3), KeyboardInterrupt()] if form.name != "asyncio" else []
     for error in (GeneratorExit(), *others):
         with pytest.raises(type(error)) as caught:

@@ -13,6 +13,7 @@ import pytest
 import tenure
 import tenure.electors
 import tenure.jobs
+import tenure.strategic
 import tenure.types
 from tests.support_cluster import free_ports
 
@@ -96,11 +97,11 @@ def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator
 
 
 def test_aio_has_the_asyncio_form_of_every_name_that_has_one() -> None:
-    """A new ``AsyncX`` must also be in ``tenure.aio``, under its plain name."""
-    forms: dict[str, object] = {name.removeprefix("Async"): getattr(tenure, name) for name in dir(tenure) if name.startswith("Async")}
-    assert forms
+    """Each name of the first look that has an ``AsyncX`` is in ``tenure.aio``, under its plain name."""
+    rooms = (tenure.electors, tenure.strategic, tenure.types)
+    forms = {name: getattr(room, f"Async{name}") for name in dir(tenure) for room in rooms if hasattr(room, f"Async{name}")}
+    assert len(forms) > 5
     assert {name: getattr(tenure.aio, name, None) for name in forms} == forms
-    assert set(tenure.aio.__all__) <= {*dir(tenure), *tenure.recipes.__all__}
 
 
 PROGRAM = """

@@ -21,8 +21,6 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster
-import tenure.cluster.client
 from tenure import LeaderElector
 from tenure.cluster.client.backend import raft_of
 from tenure.core.runtime.env import new_loop
@@ -33,7 +31,7 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 TENURE = str(Path(tenure.__file__).parent)
-CLIENT = str(Path(tenure.cluster.client.__file__).parent)
+CORE = f"{TENURE}/core"
 
 # Python looks for signals when a function begins, after a call, and before it loops. These are the names in all versions.
 CALLS = frozenset(("CALL", "CALL_KW", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX", "CALL_METHOD"))
@@ -91,7 +89,8 @@ def interrupted_at(
     sys._getframe().f_trace_opcodes = True
     sys.settrace(interrupter)
     try:
-        run()
+        # In a generator, which has its own "exception being handled". An interrupt inside a handler can leave that set for ever.
+        next(run() for _ in range(1))
     except error:
         pass
     else:
@@ -190,7 +189,7 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
     with client as coordinator:
         for at in range(1, 2000):
             calls: list[int] = []
-            where = interrupted_at(at, functools.partial(run, coordinator, calls), (TENURE, CLIENT), anywhere=False)
+            where = interrupted_at(at, functools.partial(run, coordinator, calls), (TENURE,), anywhere=False)
             if not where:
                 break
             eventually(functools.partial(is_free, coordinator), what=f"the name is free, point {at}, {where}")
@@ -213,12 +212,12 @@ def with_records(coordinator: Any, calls: list[int]) -> None:
             coordinator.acquire("job")
 
 
+@pytest.mark.usefixtures("_no_collector")
 @pytest.mark.parametrize("run", [plainly, auto_extended, with_records])
 @pytest.mark.shows("J10")
 def test_error_of_a_signal_handler_reaches_the_caller(client: tenure.Coordinator, run: Callable[[Any, list[int]], None]) -> None:
     for at in range(1, 2000):
-        sources = (TENURE, str(Path(CLIENT).parent))
-        if not interrupted_at(at, functools.partial(run, client, []), sources, anywhere=False, error=TimeLimitError):
+        if not interrupted_at(at, functools.partial(run, client, []), anywhere=False, error=TimeLimitError):
             break
         # A lease of the test's own may be left: the error came before its ``with``.
         for lease in list(raft_of(client).held.leases.values()):
@@ -235,7 +234,7 @@ def test_an_interrupt_of_a_task_right_after_its_grant_leaves_no_lease(verb: str)
             lease = coordinator.acquire("job")
             assert lease is not None
             what = lease.export()
-        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, verb)(what)), (f"{CLIENT}/lease.py",))
+        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, verb)(what)), (f"{CORE}/lease.py",))
         eventually(functools.partial(is_free, coordinator), what="the name is free")
 
 
@@ -252,7 +251,7 @@ def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(make_loo
             for waiter in waiters:
                 io_thread.submit(waiter.finish, 1).result()
             arrived = functools.partial(loop.run_until_complete, loop.create_task(asyncio.sleep(0)))
-            where = interrupted_at(at, arrived, (CLIENT,), anywhere=False)
+            where = interrupted_at(at, arrived, (CORE,), anywhere=False)
             arrived()
             assert all(waiter.future.done() for waiter in waiters), where
         if not where:

@@ -157,7 +157,7 @@ def test_the_last_log_records_are_written_before_the_end() -> None:
     status, out, err, _ = run(
         """
         import logging
-        from tenure.cluster.platform import logs
+        from tenure.core.runtime import logs
         logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message).14s")
         def once():
             tenure.local().acquire("job").release()

@@ -133,7 +133,7 @@ def test_the_lease_is_extended_from_inside() -> None:
             await tenure.aio.extend_lease(90)
 
         def wrong() -> None:
-            with pytest.raises(UsageError, match=r"tenure\.extend_lease"):
+            with pytest.raises(UsageError, match=r"tenure\.electors\.extend_lease"):
                 asyncio.run(wrong_form())
 
         leader = LeaderElector(coordinator, options)

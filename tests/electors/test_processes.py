@@ -41,7 +41,7 @@ class Program:
         self._complained = directory / "stderr"
         with self._said.open("wb") as said, self._complained.open("wb") as complained:
             arguments = [node.address, name, form, str(number_s)]
-            command = [sys.executable, "-m", f"tests.tenure.{module}", *arguments]
+            command = [sys.executable, "-m", f"tests.electors.{module}", *arguments]
             self.process = subprocess.Popen(command, stdout=said, stderr=complained)
 
     def said(self) -> list[str]:

@@ -238,7 +238,7 @@ def test_a_batch_that_took_long_is_followed_by_smaller_ones(monkeypatch: pytest.
         await ask_many()
         assert max(await ask_many()) == BATCH_MAX_OPS, "quick again, they are whole again"
 
-    monkeypatch.setattr("tenure.cluster.platform.env.boot_clock", lambda: Slow.now)
+    monkeypatch.setattr("tenure.core.runtime.env.boot_clock", lambda: Slow.now)
     on_a_node(story)
 
 

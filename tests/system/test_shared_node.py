@@ -336,7 +336,7 @@ def test_who_is_interrupted_while_its_node_begins_leaves_nothing_that_is_locked(
     place = [site.listen] if way == "join" else [site.socket, site.listen]
 
     def begin() -> tenure.Coordinator:
-        coordinator: tenure.Coordinator = getattr(tenure, way)(*place, single=True, data_dir=data)
+        coordinator: tenure.Coordinator = getattr(tenure if way == "join" else tenure.cluster, way)(*place, single=True, data_dir=data)
         return coordinator
 
     def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:

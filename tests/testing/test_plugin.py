@@ -34,7 +34,7 @@ def test_it(tenure_local, caplog):
         tenure_local.acquire("job").release()
 
 def test_the_next_one_hears_nothing_of_it(caplog):
-    from tenure.cluster.platform import logs
+    from tenure.core.runtime import logs
     logs.flush()
     assert not caplog.records
 """

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-import tenure
-
 pytest.importorskip("starlette")
 
 
-def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again() -> None:
     from tenure.web import snapshots
 
     now_s = 0.0
 
     class Slow:
-        blocking = None
+        blocking = SimpleNamespace(monotonic=lambda: now_s)
         asked = 0
 
         async def status(self, *, timeout: float) -> int:
@@ -36,5 +35,4 @@ def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again
         now_s += 0.6
         assert await seen.status() == 2  # type: ignore[comparison-overlap]
 
-    monkeypatch.setattr(tenure.Coordinator, "monotonic", lambda _: now_s)
     asyncio.run(main(Slow()))

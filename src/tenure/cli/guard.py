@@ -45,7 +45,7 @@ _LATE = -1
 
 
 def clock() -> float:
-    """The same clock as ``tenure.cluster.platform.env.boot_clock``."""
+    """The same clock as ``tenure.core.runtime.env.boot_clock``."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
