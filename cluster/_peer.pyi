@@ -15,7 +15,7 @@ def append_frame(
 def ack_frame(term: int, sent: float, index: int, agreed: bool, voter: bool) -> bytes: ...
 
 @final
-class OrdinaryPath:
+class FastPath:
     def __init__(
         self, parts: Mapping[str, Any], otherwise: Callable[[str, bytes], None], command_max: int, in_flight_max: int
     ) -> None: ...

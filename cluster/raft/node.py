@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from tenure.cluster._peer import OrdinaryPath
+from tenure.cluster._peer import FastPath
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Env, Hello, PeerNetwork, StateMachine
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
@@ -124,8 +124,8 @@ class RaftNode:
         """What takes commands and messages: the compiled form if there is one of just these functions."""
         if not COMPILED.describes(self):
             return self._leader.propose, self._on_frame
-        ordinary = OrdinaryPath(vars(self), self._on_frame, ENTRY_MAX_BYTES, APPENDS_IN_FLIGHT_MAX)
-        return ordinary.propose, ordinary.on_frame
+        fast = FastPath(vars(self), self._on_frame, ENTRY_MAX_BYTES, APPENDS_IN_FLIGHT_MAX)
+        return fast.propose, fast.on_frame
 
     def start(self) -> None:
         """Take part. A group of one forms, and leads at once."""
@@ -430,4 +430,4 @@ COMPILED: Final = Reference({
     Compaction: ("compact_if_due",),
     SnapshotReceiver: ("drop_superfluous",),
 })
-"""Functions that ``OrdinaryPath`` also contains, for an entry with which all is ordinary."""
+"""Functions that ``FastPath`` also contains, for the usual entry."""

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tenure.cluster._wire import OrdinaryBatches, ServerFields
+from tenure.cluster._wire import FastBatches, ServerFields
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Content, Env, Hello, ReplicatedLog, Welcome
@@ -73,9 +73,9 @@ class Server(ServerFields, ServerContext):
         self.connections.on_gone = self._connection_gone
         self.connections.owns_session = self.owns_session
         if COMPILED.describes(self):
-            ordinary = OrdinaryBatches(self, LONG_S, event_limits)
-            self.connections.receive = ordinary.received
-            self.batcher._seal, self.apply = ordinary.seal, ordinary.apply  # type: ignore[method-assign]
+            fast = FastBatches(self, LONG_S, event_limits)
+            self.connections.receive = fast.received
+            self.batcher._seal, self.apply = fast.seal, fast.apply  # type: ignore[method-assign]
 
     def _connection_gone(self, client: ClientConnection) -> None:
         self.waits.queues.drop_connection(client.number)
@@ -328,4 +328,4 @@ COMPILED: Final = Reference({
     EpochClock: ("compare",),
     WatchHandler: ("events_added",),
 })
-"""Functions that ``OrdinaryBatches`` also contains, for a batch with which all is ordinary."""
+"""Functions that ``FastBatches`` also contains, for the usual batch."""

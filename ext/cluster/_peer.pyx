@@ -1,5 +1,5 @@
 # cython: auto_pickle=False, autotestdict=False
-"""The messages between raft nodes, and the ordinary way of an entry between them. ``cluster/raft/messages.py`` describes the fields."""
+"""The messages between raft nodes, and the fast path of an entry between them. ``cluster/raft/messages.py`` describes the fields."""
 
 cimport cython
 from cpython.buffer cimport PyBUF_READ
@@ -201,5 +201,5 @@ cpdef bytes ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, b
 
 include "_raft_fields.pxi"
 include "_journal_record.pxi"
-include "_ordinary_journal.pxi"
-include "_ordinary.pxi"
+include "_fast_journal.pxi"
+include "_fast_path.pxi"

@@ -64,7 +64,7 @@ def test_python_class_sets_every_field_of_its_compiled_base(name: str) -> None:
     assert not fields - defined_in(owner), f"{owner.__name__} no longer sets these: rename them in {name} and in the twin"
 
 
-@pytest.mark.parametrize("file", [name for name in files("ext", suffixes=(".pxi",)) if "/_ordinary" in name])
+@pytest.mark.parametrize("file", [name for name in files("ext", suffixes=(".pxi",)) if "/_fast_" in name])
 def test_every_attribute_that_a_twin_looks_up_exists(file: str) -> None:
     """Otherwise the twin would raise AttributeError, perhaps only after a full disk."""
     source = re.sub(r'(?s:""".*?""")|#.*', "", read(file))

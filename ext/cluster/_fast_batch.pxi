@@ -1,9 +1,9 @@
-# The ordinary way of a request into a batch, and of a committed batch to its replies. Included by _wire.pyx.
+# The fast path of a request into a batch, and of a committed batch to its replies. Included by _wire.pyx.
 
 
 @cython.final
-cdef class OrdinaryBatches:
-    """How the server reads requests, proposes a batch of the present epoch, and applies it, when nothing is out of the ordinary.
+cdef class FastBatches:
+    """How the server reads requests, proposes a batch of the present epoch, and applies it, in the usual case.
 
     It works on the state of the server and its parts, and has none of its own. The functions in Python are the reference.
 

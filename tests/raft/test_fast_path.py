@@ -1,4 +1,4 @@
-"""The compiled form of what happens to an ordinary entry does the same as the functions in Python that it stands for."""
+"""The compiled form of what happens to a usual entry does the same as the functions in Python that it stands for."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def taken_in_python(world: World) -> int:
     return decode.call_count
 
 
-def test_ordinary_entries_take_the_compiled_path() -> None:
+def test_usual_entries_take_the_fast_path() -> None:
     world = World()
     world.form()
     assert taken_in_python(world) == 0

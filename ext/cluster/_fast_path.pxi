@@ -1,4 +1,4 @@
-# The ordinary way of an entry through a raft node. Included by _peer.pyx.
+# The fast path of an entry through a raft node. Included by _peer.pyx.
 
 cdef enum:
     LEADER = 2
@@ -6,10 +6,10 @@ cdef enum:
 
 
 @cython.final
-cdef class OrdinaryPath:
-    """What ``Replication``, ``FollowerLog`` and ``RaftLog`` do with one entry when nothing is out of the ordinary, in one step.
+cdef class FastPath:
+    """What ``Replication``, ``FollowerLog`` and ``RaftLog`` do with one entry in the usual case, in one step.
 
-    It works on the state of those parts, and has none of its own. Each method first looks whether all is ordinary, and otherwise leaves
+    It works on the state of those parts, and has none of its own. Each method first checks for the usual case, and otherwise leaves
     everything to the functions in Python, which are also the reference: both forms send the same bytes and leave the same state.
 
     Args:
@@ -32,7 +32,7 @@ cdef class OrdinaryPath:
     cdef SnapshotReceiverFields _receiver
     cdef CompactionFields _compaction
     cdef JournalFields _journal
-    cdef OrdinaryJournal _disk
+    cdef FastJournal _disk
     cdef object _clock
     cdef object _send
     cdef object _otherwise
@@ -56,7 +56,7 @@ cdef class OrdinaryPath:
         self._compaction = parts["_compaction"]
         self._stamps = self._leader._stamps
         self._journal = self._runtime.journal
-        self._disk = OrdinaryJournal(self._journal, self._runtime.clock)
+        self._disk = FastJournal(self._journal, self._runtime.clock)
         self._clock = self._runtime.clock
         self._send = self._runtime.net.send_encoded
         self._otherwise = otherwise

@@ -1,10 +1,10 @@
-# The ordinary way of an entry into the journal and onto the disk. Included by _peer.pyx.
+# The fast path of an entry into the journal and onto the disk. Included by _peer.pyx.
 
 
 @cython.final
 @cython.internal
-cdef class OrdinaryJournal:
-    """What ``Journal`` and ``SegmentLog`` do with an entry that fits into the present segment. A part of ``OrdinaryPath``."""
+cdef class FastJournal:
+    """What ``Journal`` and ``SegmentLog`` do with an entry that fits into the present segment. A part of ``FastPath``."""
 
     cdef JournalFields _journal
     cdef SegmentLogFields _disk     # None without a data directory
