@@ -174,7 +174,8 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
     found = shutil.which(program, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     if program == "uwsgi" and found is None:
         pytest.skip("needs uwsgi, of the dependency group servers")
-    command = [str(found), "--virtualenv", sys.prefix] if program == "uwsgi" else [sys.executable, "-m", program]
+    uwsgi = [str(found), "--virtualenv", sys.prefix, "--hook-accepting", "print:ready"]
+    command = uwsgi if program == "uwsgi" else [sys.executable, "-m", program]
     tenure_group.start()
     (project / "shop" / "schedules.py").write_text(HELD)
     (project / "wsgi.py").write_text(FILES["wsgi"] + NOTE_THREADS)
@@ -185,6 +186,9 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
     try:
         eventually(lambda: runs.exists() and runs.read_text(), 30.0, "the function runs")
         eventually(lambda: answers(port), 30.0, "the site answers")
+        if program == "uwsgi":
+            # A worker of uWSGI misses a signal that comes before it accepts, also without tenure.
+            eventually(lambda: log.read_text().count("(accepting)") == (4 if name == "uwsgi" else 1), 30.0, "all workers have started")
         if "--preload" in arguments or name == "uwsgi":
             assert (project / "threads").read_text() == "1\n"
             assert int(runs.read_text().split()[2]) != server.pid

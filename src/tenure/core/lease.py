@@ -14,6 +14,7 @@ from tenure.core.backend import Backend
 from tenure.core.errors import CoordinationError, LeaseLostError, LossReason, UsageError, lost_error
 from tenure.core.lease_state import Confidence, LeaseState, LostEvent
 from tenure.core.runtime.call_loop import Call
+from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
 from tenure.core.values import ExtendOutcome, Outcome
@@ -41,7 +42,7 @@ def outcome_of(error: BaseException | None) -> Outcome:
 
 def _dropped(state: LeaseState, _: object) -> None:
     """Nobody has the handle any more. Its work may still run, so the lease is not released."""
-    if not state.reason:
+    if not state.reason and state.process is this_process():
         logger.warning(
             "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
             state.shown, state.token,
