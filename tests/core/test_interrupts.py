@@ -26,7 +26,7 @@ from tenure.cluster.client.backend import raft_of
 from tenure.core.runtime.env import new_loop
 from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import Outcome
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -153,7 +153,7 @@ def _no_collector() -> Iterator[None]:
 @pytest.mark.shows("D1")
 def test_an_interrupt_at_any_instruction_leaves_no_lease(run: Callable[[Any, list[int]], None]) -> None:
     for at in range(1, 2000):
-        coordinator, calls = FakeCoordinator(), list[int]()
+        coordinator, calls = StubCoordinator(), list[int]()
         # Python 3.14 has instructions between the last call and the release at which no signal arrives.
         anywhere = sys.version_info < (3, 14)
         where = interrupted_at(at, functools.partial(run, coordinator, calls), anywhere=anywhere)

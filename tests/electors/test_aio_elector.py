@@ -13,14 +13,14 @@ from tenure import ActionFailed, Elected, ElectionOptions, Skipped, current_leas
 from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, NotLeaderError, Unavailable, UsageError
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
-from tests.electors.fake_coordinator import FakeAsyncLease, FakeCoordinator, lost_run
+from tests.electors.stub_coordinator import StubAsyncLease, StubCoordinator, lost_run
 from tests.electors.support_tasks import raising, turns, waiting
 
 pytestmark = pytest.mark.fast
 
 
 def made(**options: Any) -> tuple[Any, AsyncLeaderElector]:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     return coordinator, AsyncLeaderElector(coordinator, ElectionOptions(**options))
 
 
@@ -271,7 +271,7 @@ def test_one_elector_serves_many_tasks_without_cross_talk() -> None:
         for _ in range(5):
             await asyncio.sleep(0)
             lease = current_lease()
-            good = good and isinstance(lease, FakeAsyncLease) and lease.name == name
+            good = good and isinstance(lease, StubAsyncLease) and lease.name == name
             good = good and current_lease("no such name") is None
         return good
 

@@ -13,7 +13,7 @@ import tenure
 import tenure.electors
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, turns, waiting
 
 pytestmark = pytest.mark.fast
@@ -27,7 +27,7 @@ def collected() -> Iterator[None]:
 
 
 def made() -> tuple[Any, AsyncLeaderElector]:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     return coordinator, AsyncLeaderElector(coordinator)
 
 

@@ -15,7 +15,7 @@ import tenure
 from tenure import Elected, ElectionOptions, LeaseLost, LeaseLostError, current_lease
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
-from tests.electors.fake_coordinator import FakeCoordinator, lost_run
+from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_tasks import turns
 from tests.support import eventually
 
@@ -46,7 +46,7 @@ async def brief(diary: Diary, coordinator: Any, work: int = 4) -> int:
         except asyncio.CancelledError:
             diary.swallowed = True
         diary.ended += 1
-        if isinstance(coordinator, FakeCoordinator):
+        if isinstance(coordinator, StubCoordinator):
             diary.held_at_end = "job" in coordinator.held
     return 5
 
@@ -75,7 +75,7 @@ def test_a_cancellation_at_any_turn_is_raised_and_leaves_no_lease(
 ) -> None:
     cancelled = []
     for at in range(TURNS):
-        coordinator: Any = FakeCoordinator()
+        coordinator: Any = StubCoordinator()
         coordinator.hold_releases = hold_releases
         diary = Diary()
         cancelled.append(asyncio.run(cancel_at(at, way, coordinator, diary)))
@@ -128,7 +128,7 @@ def test_a_cancellation_at_any_turn_leaves_nothing_with_a_real_coordinator(
 
 @pytest.mark.shows("C8")
 def test_the_release_is_waited_for_through_cancellations() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     coordinator.hold_releases = True
 
     async def main() -> None:
@@ -160,7 +160,7 @@ async def stubborn(diary: list[str]) -> str:
 
 @pytest.mark.shows("rule 5")
 def test_every_cancellation_of_the_caller_reaches_the_action() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     diary: list[str] = []
 
     async def main() -> None:
@@ -178,7 +178,7 @@ def test_every_cancellation_of_the_caller_reaches_the_action() -> None:
 
 @pytest.mark.shows("rule 5")
 def test_a_cancellation_that_is_repeated_in_every_turn_does_not_cut_off_the_clean_up() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     diary = Diary()
 
     async def main() -> None:
@@ -214,7 +214,7 @@ async def cancel_all_at(at: int, coordinator: Any, diary: Diary) -> None:
 @pytest.mark.shows("D1")
 def test_who_cancels_all_tasks_cancels_the_action_once() -> None:
     for at in range(TURNS):
-        coordinator: Any = FakeCoordinator()
+        coordinator: Any = StubCoordinator()
         diary = Diary()
         asyncio.run(cancel_all_at(at, coordinator, diary))
         assert diary.begun == diary.ended
@@ -225,7 +225,7 @@ def test_who_cancels_all_tasks_cancels_the_action_once() -> None:
 @pytest.mark.parametrize("lost_first", [False, True])
 @pytest.mark.shows("rule 5", "rule 7")
 def test_the_callers_cancellation_and_ours_in_the_same_turn_are_told_apart(lost_first: bool) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     async def main() -> None:
         task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader_result("job", turns, 99))
@@ -246,7 +246,7 @@ def test_the_callers_cancellation_and_ours_in_the_same_turn_are_told_apart(lost_
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="on Python 3.10 the two are one, as documented")
 @pytest.mark.shows("rule 5", "rule 7")
 def test_a_body_tells_the_two_apart_in_the_same_turn() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     async def body() -> None:
         async with AsyncLeaderElector(coordinator).leading("job"):
@@ -265,7 +265,7 @@ def test_a_body_tells_the_two_apart_in_the_same_turn() -> None:
 
 @pytest.mark.shows("rule 5")
 def test_a_cancellation_of_the_actions_own_is_not_lost() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     async def action() -> None:
         inner = asyncio.ensure_future(turns(99))
@@ -280,7 +280,7 @@ def test_a_cancellation_of_the_actions_own_is_not_lost() -> None:
 
 @pytest.mark.shows("rule 5")
 def test_what_the_action_raised_on_the_way_out_is_the_cause_of_the_cancellation() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     error = ValueError("while cleaning up")
 
     async def action() -> None:
@@ -308,7 +308,7 @@ def test_what_the_action_raised_on_the_way_out_is_the_cause_of_the_cancellation(
 
 @pytest.mark.shows("rule 5")
 def test_a_timeout_around_the_call_is_a_timeout() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with pytest.raises(asyncio.TimeoutError):
         asyncio.run(_timed_out(coordinator))
     assert not coordinator.held
@@ -327,7 +327,7 @@ async def _timed_out(coordinator: Any) -> None:
 def test_a_timeout_inside_a_body_and_a_loss_stay_apart() -> None:
     if sys.version_info < (3, 11):
         return
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = AsyncLeaderElector(coordinator)
 
     async def inside() -> None:
@@ -351,7 +351,7 @@ def test_a_timeout_inside_a_body_and_a_loss_stay_apart() -> None:
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
 def test_an_eager_task_is_under_its_lease_from_its_first_step() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     async def action() -> object:
         first = current_lease()
@@ -385,7 +385,7 @@ async def lose_at(at: int, coordinator: Any, diary: Diary) -> object:
 def test_a_loss_at_any_turn_is_lost_or_came_too_late() -> None:
     kinds = []
     for at in range(TURNS):
-        coordinator: Any = FakeCoordinator()
+        coordinator: Any = StubCoordinator()
         diary = Diary()
         result = asyncio.run(lose_at(at, coordinator, diary))
         kinds.append(type(result))
@@ -399,7 +399,7 @@ def test_a_loss_at_any_turn_is_lost_or_came_too_late() -> None:
 
 @pytest.mark.shows("rule 7")
 def test_a_thread_tells_of_the_loss_as_the_real_client_does() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     async def main() -> None:
         elector = AsyncLeaderElector(coordinator, ElectionOptions())

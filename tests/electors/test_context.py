@@ -14,13 +14,13 @@ import tenure
 from tenure import ElectionOptions, LeaderElector, LeaseLost, NotLeaderError, UsageError, assert_leader, current_lease
 from tenure.electors import AsyncLeaderElector, extend_lease
 from tenure.types import Extended
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 
 pytestmark = pytest.mark.fast
 
 
 def elector() -> tuple[Any, LeaderElector]:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     return coordinator, LeaderElector(coordinator)
 
 
@@ -49,7 +49,7 @@ def test_a_thread_sees_the_lease_only_with_the_context() -> None:
 
 @pytest.mark.shows("D5")
 def test_child_tasks_see_the_lease_and_change_nothing_for_their_parent() -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     leader = AsyncLeaderElector(coordinator)
 
     async def child() -> object:

@@ -16,7 +16,7 @@ import tenure
 import tenure.electors
 from tenure import ElectionOptions, LeaderElector, UsageError, leader_only
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_decorated import OUTAGES, outage, seen
 
 pytestmark = pytest.mark.fast
@@ -24,11 +24,11 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def coordinator() -> Any:
-    return FakeCoordinator()
+    return StubCoordinator()
 
 
 class Service:
-    elector = LeaderElector(FakeCoordinator())  # type: ignore[arg-type]
+    elector = LeaderElector(StubCoordinator())  # type: ignore[arg-type]
 
     @leader_only(elector, "run-{times}")
     def run(self, times: int) -> str | None:

@@ -16,7 +16,7 @@ from tenure import ActionFailed, Elected, LeaderElector, NotLeaderError, Skipped
 from tenure.core.errors import CoordinationError
 from tenure.core.values import Outcome
 from tenure.electors import Unled
-from tests.electors.fake_coordinator import FakeCoordinator, lost_run
+from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_decorated import ANSWERS, CLOSED, OUTAGES, Form, failing, outage, seen
 from tests.support import eventually
 
@@ -27,7 +27,7 @@ FORMS = ["blocking", "asyncio"]
 
 @pytest.fixture
 def coordinator() -> Any:
-    return FakeCoordinator()
+    return StubCoordinator()
 
 
 @pytest.fixture(params=FORMS)

@@ -22,13 +22,13 @@ from tenure import (
 )
 from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, NotLeaderError, Unavailable, UsageError
 from tenure.core.values import Outcome
-from tests.electors.fake_coordinator import FakeCoordinator, FakeLease, lost_run
+from tests.electors.stub_coordinator import StubCoordinator, StubLease, lost_run
 
 pytestmark = pytest.mark.fast
 
 
 def made(options: ElectionOptions | None = None) -> tuple[Any, LeaderElector]:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     return coordinator, LeaderElector(coordinator, options)
 
 
@@ -219,7 +219,7 @@ def test_a_nested_call_is_a_contender_and_the_outer_lease_is_still_seen() -> Non
 
     skipped, lease = elector.run_if_leader("job", outer) or (1, None)
     assert skipped is None
-    assert isinstance(lease, FakeLease)
+    assert isinstance(lease, StubLease)
     assert current_lease() is None
 
 
@@ -299,7 +299,7 @@ def test_user_can_mock_the_whole_coordinator() -> None:
 
 
 def test_an_acquire_that_a_test_replaces_after_the_first_run_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = LeaderElector(coordinator)
     assert elector.run_if_leader("job", lambda: 1) == 1
     monkeypatch.setattr(coordinator, "acquire", lambda name, **options: None)

@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure import Coordinator, ElectionOptions, LeaderElector, LeaderGroupElector, UsageError
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector, identity
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 
 pytestmark = pytest.mark.fast
 
@@ -66,7 +66,7 @@ def test_tenants_do_not_contend_and_see_their_own_names_in_states(kind: Any, ten
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("F6")
 def test_no_tenant_reaches_the_names_of_another(kind: Any) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = kind(coordinator)
     for bad in ("a:b", "", ":", "-a", "a b", None, 7, "x" * 256):
         with pytest.raises(UsageError, match="tenant_id"):
@@ -90,7 +90,7 @@ def test_no_tenant_reaches_the_names_of_another(kind: Any) -> None:
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("B6")
 def test_a_bad_name_is_refused_before_anything_is_asked(kind: Any) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     for bad in ("", "a\n", "ä", "x" * 256, None):
         with pytest.raises(UsageError, match="name"):
             led(kind(coordinator), bad)
@@ -99,7 +99,7 @@ def test_a_bad_name_is_refused_before_anything_is_asked(kind: Any) -> None:
 
 @pytest.mark.parametrize("kind", EVERY)
 def test_every_elector_asks_for_its_max_leaders(kind: Any) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     for options in (None, ElectionOptions(max_leaders=5)):
         led(kind(coordinator, options), "job")
     assert [request["max_leaders"] for request in coordinator.acquired] == [2 if kind in GROUPS else 1, 5]

@@ -14,7 +14,7 @@ import pytest
 from tenure.core.values import Outcome
 from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
 from tenure.electors.run import Run
-from tests.electors.fake_coordinator import FakeLost, lost_run
+from tests.electors.stub_coordinator import StubLost, lost_run
 
 pytestmark = pytest.mark.fast
 
@@ -25,7 +25,7 @@ class Stub:
     node_id: str = "me"
     token: int = 7
     slot: int = 0
-    lost: FakeLost = field(default_factory=FakeLost)
+    lost: StubLost = field(default_factory=StubLost)
     warnings: int = 0
     _state: SimpleNamespace = field(default_factory=SimpleNamespace)
 

@@ -22,7 +22,7 @@ from tenure.jobs import schedule as schedules
 from tenure.jobs import times as _schedule_times
 from tenure.jobs.times import Every, Plan, zone_of
 from tenure.testing import FakeCoordinator
-from tests.electors.fake_coordinator import FakeCoordinator as Unasked
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import waiting
 from tests.support import eventually
 
@@ -104,7 +104,7 @@ def test_it_sleeps_until_the_next_time_and_runs_for_it(catch_up: Any) -> None:
 )
 @pytest.mark.shows("B6")
 def test_what_makes_no_schedule_is_refused_at_once(given: dict[str, Any], says: str) -> None:
-    coordinator: Any = Unasked()
+    coordinator: Any = StubCoordinator()
     grouped = given.pop("elector", None)
     elector: Any = (tenure.LeaderGroupElector if grouped else tenure.LeaderElector)(coordinator)
     with pytest.raises(UsageError, match=says):
@@ -114,14 +114,14 @@ def test_what_makes_no_schedule_is_refused_at_once(given: dict[str, Any], says: 
 @pytest.mark.parametrize("cron", ["", "a b c d e", "0 0 30 2 *", "60 * * * *", 7])
 def test_a_bad_cron_expression_is_refused(cron: Any) -> None:
     pytest.importorskip("cronsim")
-    coordinator: Any = Unasked()
+    coordinator: Any = StubCoordinator()
     with pytest.raises(UsageError, match="cron"):
         leader_scheduled(tenure.LeaderElector(coordinator), "job", cron=cron)
 
 
 @pytest.mark.shows("B6")
 def test_both_ends_of_the_ranges_are_taken() -> None:
-    coordinator: Any = Unasked()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator)
     jitter = timedelta(milliseconds=SCHEDULE_JITTER_MAX_MS)
     for every_ms in (SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS):
@@ -133,7 +133,7 @@ def test_functions_that_do_not_fit_their_elector_are_refused() -> None:
     async def work(due: datetime) -> None:
         """Do nothing."""
 
-    coordinator: Any = Unasked()
+    coordinator: Any = StubCoordinator()
     with pytest.raises(UsageError, match="coroutine"):
         leader_scheduled(tenure.LeaderElector(coordinator), "job", every=1)(work)
 

@@ -23,7 +23,7 @@ from tenure.observe.delivery import BATCH_MAX, QUEUED_MAX, DeliveryQueue
 from tenure.observe.history import History, LoggingSink, MemorySink, RunRecord, SQLiteSink, overlaps, takeovers
 from tenure.observe.recorder import MESSAGE_MAX
 from tests.electors import support_forms
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 from tests.support import eventually
 
@@ -46,7 +46,7 @@ def blocking(coordinator: Any, kept: History, action: Callable[[], Any]) -> Any:
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_records_each_run_once_with_its_ending(form: Form) -> None:
     memory = MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with History(memory, skipped=True) as kept:
         assert form(coordinator, {"history": kept}, lambda: 5) == 5
         with pytest.raises(Broken):
@@ -67,7 +67,7 @@ def test_every_form_records_each_run_once_with_its_ending(form: Form) -> None:
 
 def test_a_run_is_there_while_it_runs_and_a_cancelled_one_is_told_as_such() -> None:
     memory = MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with History(memory) as kept:
 
         def work() -> None:
@@ -92,7 +92,7 @@ def test_a_run_is_there_while_it_runs_and_a_cancelled_one_is_told_as_such() -> N
 @pytest.mark.parametrize("mode", ["skip", "run_anyway"])
 def test_a_run_without_a_lease_is_no_completed_one(mode: Any) -> None:
     memory = MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     coordinator.grant = lambda *_: failing(Unavailable("no majority"))
     how: dict[str, Any] = {"failure_mode": mode}
     with History(memory, skipped=True) as kept:
@@ -167,7 +167,7 @@ def test_a_feed_whose_thread_has_died_does_not_say_that_all_is_taken() -> None:
 
 def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     sink, memory = BadSink(hangs=True), MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     kept = History(sink, memory)
     assert blocking(coordinator, kept, lambda: 5) == 5
     assert sink.begun.wait(20)
@@ -187,7 +187,7 @@ def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.
 
 def test_an_error_that_cannot_be_said_and_a_closed_history_harm_no_run() -> None:
     memory = MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with History(memory) as kept, pytest.raises(Unsayable):
         blocking(coordinator, kept, lambda: failing(Unsayable()))
     assert [run.message for run in memory.runs()] == ["its text could not be made: Broken"]
@@ -199,7 +199,7 @@ def test_an_error_that_cannot_be_said_and_a_closed_history_harm_no_run() -> None
 
 def test_the_file_keeps_what_came_last_and_can_be_shared(tmp_path: Path) -> None:
     path = str(tmp_path / "runs.db")
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     for _ in range(2):
         with History(SQLiteSink(path, keep=5)) as kept:
             for _ in range(4):
@@ -231,7 +231,7 @@ def test_the_file_of_an_older_version_gets_the_column_of_reasons(tmp_path: Path)
 
 def test_a_file_that_cannot_be_used_harms_no_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "text").write_text("no database at all, " * 100)
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     for path in (tmp_path / "text", tmp_path, tmp_path / "missing" / "runs.db"):
         with History(SQLiteSink(str(path))) as kept:
             assert blocking(coordinator, kept, lambda: 5) == 5
@@ -239,7 +239,7 @@ def test_a_file_that_cannot_be_used_harms_no_run(tmp_path: Path, caplog: pytest.
 
 
 def test_the_log_has_a_line_for_each_step(caplog: pytest.LogCaptureFixture) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with caplog.at_level(logging.INFO, "tenure.runs"), History(LoggingSink()) as kept:
         blocking(coordinator, kept, lambda: 5)
         with pytest.raises(Broken):
@@ -285,7 +285,7 @@ def test_overlaps_are_those_of_one_name_and_slot() -> None:
 
 
 def test_bad_arguments_are_refused_at_once(tmp_path: Path) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     wrong: list[Callable[[], Any]] = [
         History,
         lambda: History(MemorySink),  # type: ignore[arg-type]
@@ -309,7 +309,7 @@ def test_bad_arguments_are_refused_at_once(tmp_path: Path) -> None:
 
 def test_a_tenants_elector_records_stored_names() -> None:
     memory = MemorySink()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with History(memory) as kept:
         elector = tenure.LeaderElector(coordinator, ElectionOptions(), history=kept).for_tenant("acme")
         elector.run_if_leader("job", lambda: 5)

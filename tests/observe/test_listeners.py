@@ -21,7 +21,7 @@ from tenure.observe.delivery import QUEUED_MAX
 from tenure.observe.history import History, MemorySink
 from tenure.observe.listeners import flush
 from tenure.observe.metrics import MemoryMetrics, Metrics, Observed
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 
 pytestmark = pytest.mark.fast
@@ -61,7 +61,7 @@ class Notes(ElectionListener):
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
     notes = Notes()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     to: dict[str, Any] = {"listeners": [notes]}
     assert form(coordinator, to, lambda: 5) == 5
     assert notes.take() == [("elected", "", 1), ("released", "completed", 1)]
@@ -82,7 +82,7 @@ def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_is_measured(form: Form) -> None:
     metrics = MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     to: dict[str, Any] = {"metrics": metrics}
     for _ in range(2):
         form(coordinator, to, lambda: 5)
@@ -109,7 +109,7 @@ def test_every_form_is_measured(form: Form) -> None:
 
 def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
     notes, memory, metrics = Notes(), MemorySink(), MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with History(memory) as history:
         tenure.LeaderElector(coordinator, listeners=[notes, history, metrics]).run_if_leader("job", int)
         assert flush(20)
@@ -120,7 +120,7 @@ def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
 
 def test_a_loss_is_told_while_the_work_still_runs_and_only_once() -> None:
     notes = Notes()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
 
     def work() -> None:
         lease = tenure.current_lease()
@@ -135,7 +135,7 @@ def test_a_loss_is_told_while_the_work_still_runs_and_only_once() -> None:
 
 def test_what_never_began_and_what_was_interrupted_is_told_as_such() -> None:
     notes = Notes()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[notes])
     with pytest.raises(KeyboardInterrupt):
         elector.run_if_leader("job", lambda: failing(KeyboardInterrupt()))
@@ -168,7 +168,7 @@ def test_a_latch_tells_each_time_that_it_leads() -> None:
 @pytest.mark.parametrize("mode", ["skip", "run_anyway"])
 def test_an_outage_is_a_skip_or_an_unled_run_where_it_was_asked_for(mode: Any) -> None:
     notes, metrics = Notes(), MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     outage = Unavailable("no majority")
     coordinator.grant = lambda *_: failing(outage)
     elector = tenure.LeaderElector(coordinator, listeners=[notes], metrics=metrics)
@@ -209,7 +209,7 @@ class BadMetrics(Metrics):
 
 def test_a_listener_that_raises_harms_neither_a_run_nor_another_listener(caplog: pytest.LogCaptureFixture) -> None:
     bad, notes, metrics = BadListener(), Notes(), MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[bad, notes], metrics=metrics)
     for _ in range(3):
         assert elector.run_if_leader("job", lambda: 5) == 5
@@ -222,7 +222,7 @@ def test_a_listener_that_raises_harms_neither_a_run_nor_another_listener(caplog:
 
 @pytest.mark.parametrize("error", [Broken, SystemExit])
 def test_metrics_that_raise_harm_no_run(error: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, metrics=BadMetrics(error))
     for _ in range(3):
         assert elector.run_if_leader("job", lambda: 5) == 5
@@ -233,7 +233,7 @@ def test_metrics_that_raise_harm_no_run(error: type[BaseException], caplog: pyte
 
 def test_a_listener_that_hangs_delays_no_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     bad, notes = BadListener(hangs=True), Notes()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[bad, notes])
     with caplog.at_level(logging.WARNING, "tenure.observe.delivery"):
         for _ in range(QUEUED_MAX // 2 + 300):
@@ -255,7 +255,7 @@ def test_one_listener_of_many_electors_is_called_on_one_thread_in_order() -> Non
 
     threads: set[int] = set()
     notes = Threads()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     for name in ("a", "b", "c"):
         tenure.LeaderElector(coordinator, listeners=[notes]).for_tenant("acme").run_if_leader(name, lambda: 5)
     assert [token for _, _, token in notes.take()] == [1, 1, 2, 2, 3, 3]
@@ -265,7 +265,7 @@ def test_one_listener_of_many_electors_is_called_on_one_thread_in_order() -> Non
 
 def test_the_thread_of_a_listener_ends_with_its_last_elector() -> None:
     before = {thread for thread in threading.enumerate() if thread.name == "tenure-listener"}
-    elector = tenure.LeaderElector(FakeCoordinator(), listeners=[Notes()])  # type: ignore[arg-type]
+    elector = tenure.LeaderElector(StubCoordinator(), listeners=[Notes()])  # type: ignore[arg-type]
     elector.run_if_leader("job", lambda: 5)
     (mine,) = {thread for thread in threading.enumerate() if thread.name == "tenure-listener"} - before
     del elector
@@ -313,7 +313,7 @@ def test_bad_arguments_are_refused_at_once() -> None:
     class Nothing(ElectionListener):
         on_lost = None  # type: ignore[assignment]
 
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     wrong: list[dict[str, Any]] = [
         {"listeners": Notes()},
         {"listeners": 7},

@@ -13,7 +13,7 @@ import tenure
 from tenure import UsageError
 from tenure.observe.listeners import flush
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS, MemoryMetrics, PrometheusMetrics
-from tests.electors.fake_coordinator import FakeCoordinator
+from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 
 pytestmark = pytest.mark.fast
@@ -25,7 +25,7 @@ CANCELLED = (asyncio.CancelledError, concurrent.futures.CancelledError)
 @pytest.mark.shows("G1")
 def test_who_gives_up_before_the_grant_is_counted_and_timed_as_such(form: Form) -> None:
     metrics = MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     coordinator.grant = lambda *_: failing(asyncio.CancelledError())
     with pytest.raises(CANCELLED):
         form(coordinator, {"metrics": metrics}, lambda: 5)
@@ -39,7 +39,7 @@ def test_who_gives_up_before_the_grant_is_counted_and_timed_as_such(form: Form) 
 @pytest.mark.shows("G1")
 def test_a_cancelled_run_is_no_failed_one_and_none_leads_for_ever(form: Form) -> None:
     metrics = MemoryMetrics()
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     with pytest.raises(CANCELLED):
         form(coordinator, {"metrics": metrics}, lambda: failing(asyncio.CancelledError()))
     assert flush(20)
@@ -53,7 +53,7 @@ def test_a_cancelled_run_is_no_failed_one_and_none_leads_for_ever(form: Form) ->
 def test_prometheus_shows_what_was_counted_and_no_name() -> None:
     registry = prometheus_client.CollectorRegistry()
     metrics = PrometheusMetrics(registry)
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, metrics=metrics)
     elector.run_if_leader("job", lambda: 5)
     with pytest.raises(tenure.LeaseLostError):
@@ -74,7 +74,7 @@ def test_prometheus_shows_what_was_counted_and_no_name() -> None:
 @pytest.mark.shows("G2")
 def test_prometheus_shows_names_as_it_was_asked_to(names: Any, shown: str) -> None:
     metrics = PrometheusMetrics(prometheus_client.CollectorRegistry(), names=names)
-    coordinator: Any = FakeCoordinator()
+    coordinator: Any = StubCoordinator()
     tenure.LeaderElector(coordinator, metrics=metrics).run_if_leader("job/7", lambda: 5)
     assert flush(20)
     text = metrics.text().decode()

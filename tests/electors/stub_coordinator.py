@@ -1,4 +1,4 @@
-"""A coordinator that grants, loses and releases leases on command."""
+"""A stub that answers on the calling thread, so that a test decides the order of every step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tenure.core.values import Outcome
 from tenure.electors.results import LeaseLost
 
 
-class FakeLost:
+class StubLost:
     reason = LossReason.EXPIRED
     detail = "last renewed 1.0 s ago"
 
@@ -42,19 +42,19 @@ class FakeLost:
 
 def lost_run(value: Any, cause: BaseException | None, token: int) -> LeaseLost[Any]:
     """Return the result of a run whose lease this coordinator has lost."""
-    return LeaseLost(value, cause, token, FakeLost.reason, FakeLost.detail)
+    return LeaseLost(value, cause, token, StubLost.reason, StubLost.detail)
 
 
-class FakeLease:
+class StubLease:
     """The part that both kinds of leases share; also a ``Lease``."""
 
-    def __init__(self, owner: FakeCoordinator, name: str, token: int, node_id: str) -> None:
+    def __init__(self, owner: StubCoordinator, name: str, token: int, node_id: str) -> None:
         self._owner = owner
         self.name = name
         self.token = token
         self.slot = 0
         self.node_id = node_id
-        self.lost = FakeLost()
+        self.lost = StubLost()
         self.warnings = 0
         self._state = SimpleNamespace(cut_off=False)
 
@@ -72,8 +72,8 @@ class FakeLease:
         return True
 
 
-class FakeAsyncLease(FakeLease):
-    def for_threads(self) -> FakeLease:
+class StubAsyncLease(StubLease):
+    def for_threads(self) -> StubLease:
         return self
 
     def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
@@ -88,13 +88,13 @@ class FakeAsyncLease(FakeLease):
         return future
 
 
-class FakeAio:
-    def __init__(self, owner: FakeCoordinator) -> None:
+class StubAio:
+    def __init__(self, owner: StubCoordinator) -> None:
         self._owner = owner
 
-    async def acquire(self, name: str, **options: Any) -> FakeAsyncLease | None:
+    async def acquire(self, name: str, **options: Any) -> StubAsyncLease | None:
         await asyncio.sleep(0)
-        lease: FakeAsyncLease | None = self._owner.grant(FakeAsyncLease, name, options)
+        lease: StubAsyncLease | None = self._owner.grant(StubAsyncLease, name, options)
         try:
             await asyncio.sleep(0)
         except asyncio.CancelledError:
@@ -109,7 +109,7 @@ class FakeAio:
         return self._owner.state(name, timeout=timeout)
 
 
-class FakeCoordinator:
+class StubCoordinator:
     """Grants every name that nobody holds.
 
     Attributes:
@@ -123,7 +123,7 @@ class FakeCoordinator:
 
     def __init__(self) -> None:
         self._tokens = itertools.count(1)
-        self.held: dict[str, FakeLease] = {}
+        self.held: dict[str, StubLease] = {}
         self.outcomes: dict[int, Outcome] = {}
         self.acquired: list[dict[str, Any]] = []
         self.born_lost = False
@@ -134,14 +134,14 @@ class FakeCoordinator:
 
     @property
     def aio(self) -> Any:
-        return FakeAio(self)
+        return StubAio(self)
 
     @property
-    def blocking(self) -> FakeCoordinator:
+    def blocking(self) -> StubCoordinator:
         return self
 
-    def acquire(self, name: str, **options: Any) -> FakeLease | None:
-        lease: FakeLease | None = self.grant(FakeLease, name, options)
+    def acquire(self, name: str, **options: Any) -> StubLease | None:
+        lease: StubLease | None = self.grant(StubLease, name, options)
         return lease
 
     def state(self, name: str, *, timeout: float = 5.0, consistent: bool = False) -> SimpleNamespace:
@@ -160,7 +160,7 @@ class FakeCoordinator:
         self.held[name] = lease
         return lease
 
-    def give_back(self, lease: FakeLease, outcome: Outcome) -> None:
+    def give_back(self, lease: StubLease, outcome: Outcome) -> None:
         if lease.token not in self.outcomes:
             self.outcomes[lease.token] = outcome
             if self.held.get(lease.name) is lease:
