@@ -19,7 +19,7 @@ from tests.support import eventually
 def find_programs() -> Path:
     """Where PostgreSQL's programs are."""
     found = shutil.which("initdb")
-    directories = [Path(found).parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    directories = [Path(found).resolve().parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not directories:
         pytest.skip("PostgreSQL is not installed: initdb is neither on the PATH nor in /usr/lib/postgresql")
     return directories[-1]

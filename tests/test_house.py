@@ -61,7 +61,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "uuid": (),
     "socket": (ENV, "cluster/platform/env.py", "cluster/platform/sockets.py", "cluster/platform/processes.py", "src/tenure/cli/", TESTING),
     "ssl": ("cluster/net/tls.py",),
-    "select": ("cluster/platform/env.py", "cluster/platform/processes.py", "src/tenure/cli/"),
+    "select": (PROVIDERS, "cluster/platform/env.py", "cluster/platform/processes.py", "src/tenure/cli/"),
     "selectors": (ENV,),
     "fcntl": ("cluster/platform/files.py",),
     "mmap": (),

@@ -33,8 +33,9 @@ def execute(args: argparse.Namespace) -> int:
         raise UsageError("init prepares a store, and raft nodes need no preparation", "give the store's URL to --connect")
     target = lookup.find(args.connect)
     if args.print:
-        emit(target.store().setup() or f"{target.shown} needs no preparation")
+        emit((target.store().setup() or f"{target.shown} needs no preparation").rstrip() + "\n")
         return 0
     grants_in_s = connect.prepare(target, args.timeout).grants_in_s
-    emit(f"{target.shown} is ready" + (f" in {grants_in_s:.0f} s: it may have lost leases that are still held" if grants_in_s else ""))
+    later = f" in {grants_in_s:.0f} s: it may have lost leases that are still held" if grants_in_s else ""
+    emit(f"{target.shown} is ready{later}\n")
     return 0

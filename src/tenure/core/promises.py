@@ -28,6 +28,7 @@ class Promises:
         grace: seconds for which nothing is granted after a store lost data. An outage of this length ends all leases. 0: no such period.
         wakes: how a waiting caller learns that a name is free.
         fence_in_transaction: ``tenure.fencing.fence`` works.
+        namespace: of a store's names and records.
         warnings: the settings of the server that hurt, each with what to do.
     """
 
@@ -45,6 +46,7 @@ class Promises:
     grace: float = 0.0
     wakes: Literal["push", "poll"] = "poll"
     fence_in_transaction: bool = False
+    namespace: str = ""
     warnings: tuple[str, ...] = ()
 
     def sentences(self) -> list[str]:

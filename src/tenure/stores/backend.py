@@ -87,6 +87,7 @@ class StoreBackend(Backend):
             found,
             grace=self.grace.grace_s if found.loss == "noticed" else 0.0,
             poll_interval=found.poll_interval or POLL_INTERVAL_S,
+            namespace=self.loop.target.namespace,
             acquire_all=True,
             watches=True,
             candidates=True,

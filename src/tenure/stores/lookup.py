@@ -20,6 +20,8 @@ GRACE_MAX_S: Final = 3600.0
 PROVIDERS: Final = {
     "memory": "memory:MemoryStore",
     "sqlite": "sqlite:SqliteStore",
+    **dict.fromkeys(("postgresql", "postgres"), "postgresql:PostgresStore"),
+    **dict.fromkeys(("redis", "rediss", "valkey", "valkeys"), "redis:RedisStore"),
 }
 
 # ``redis:7101`` is the address of a raft node, so a slash, a question mark or nothing must follow the colon.

@@ -1,0 +1,145 @@
+"""Real servers on loopback that a test can kill and start again."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.support import eventually
+from tests.support_cluster import free_ports
+from tests.support_postgres import find_programs
+
+# PostgreSQL and PgBouncer refuse to run as root.
+USER = "nobody" if os.getuid() == 0 else None
+
+
+def program(name: str) -> str:
+    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    if found is None:
+        pytest.skip(f"{name} is not installed")
+    return found
+
+
+class Server:
+    """One server process, with a port and a directory of its own. ``stop`` ends it at once, without a last write."""
+
+    stop_signal = signal.SIGKILL
+    user: str | None = None
+
+    def __init__(self) -> None:
+        (self.port,) = free_ports(1)
+        self.home = tempfile.mkdtemp(prefix="tenure-server-")
+        if self.user:
+            shutil.chown(self.home, self.user)
+        self.process: subprocess.Popen[bytes] | None = None
+        self.command: list[str] = []
+
+    def ask(self, *words: Any) -> Any:
+        """Run one command. Without words, check that the server answers."""
+
+    def answers(self) -> bool:
+        with contextlib.suppress(Exception):
+            self.ask()
+            return True
+        return False
+
+    def start(self) -> None:
+        self.process = subprocess.Popen(self.command, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        eventually(self.answers, 20.0, f"{self.command[0]} answers")
+
+    def stop(self) -> None:
+        if self.process is not None:
+            self.process.send_signal(self.stop_signal)
+            self.process.send_signal(signal.SIGCONT)
+            self.process.wait()
+
+    def restart(self) -> None:
+        self.stop()
+        self.start()
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Any]:
+        try:
+            self.start()
+            yield self
+        finally:
+            self.stop()
+            shutil.rmtree(self.home)
+
+
+class Postgres(Server):
+    """``primary``: this server is its replica."""
+
+    stop_signal, user = signal.SIGQUIT, USER
+
+    def __init__(self, primary: Postgres | None = None) -> None:
+        self.psycopg, programs = pytest.importorskip("psycopg"), find_programs()
+        super().__init__()
+        self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
+        if primary is None:
+            make = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", "data"]
+        else:
+            make = [f"{programs}/pg_basebackup", "-d", primary.url, "-D", "data", "-R", "--no-sync", "--checkpoint=fast"]
+        subprocess.run(make, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, check=True)
+        self.command = [f"{programs}/postgres", "-D", "data", "-k", "", "-h", "127.0.0.1", "-p", str(self.port), "-c", "fsync=off"]
+
+    def ask(self, *words: Any) -> Any:
+        with self.psycopg.connect(self.url, autocommit=True) as connection:
+            cursor = connection.execute(*words or ["SELECT 1"])
+            return cursor.fetchall() if cursor.description else None
+
+
+class PgBouncer(Server):
+    user = USER
+
+    def __init__(self, server: Postgres) -> None:
+        command, self.psycopg = program("pgbouncer"), server.psycopg
+        super().__init__()
+        self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
+        with open(f"{self.home}/pgbouncer.ini", "w") as file:
+            file.write(f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=shop\n[pgbouncer]\nlisten_addr = 127.0.0.1\n")
+            file.write(f"listen_port = {self.port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n")
+        self.command = [command, "pgbouncer.ini"]
+
+    def ask(self, *words: Any) -> Any:
+        self.psycopg.connect(self.url).close()
+
+
+class Redis(Server):
+    """``settings``: lines of its configuration file."""
+
+    def __init__(self, *settings: str, name: str = "redis-server", sentinel: bool = False) -> None:
+        self.redis, command = pytest.importorskip("redis"), program(name)
+        super().__init__()
+        self.url = f"redis://127.0.0.1:{self.port}"
+        with open(f"{self.home}/redis.conf", "w") as file:
+            own = () if sentinel else ('save ""', "repl-diskless-sync-delay 0")
+            file.write("\n".join(("bind 127.0.0.1", f"port {self.port}", *own, *settings)))
+        self.command = [command, "redis.conf", *["--sentinel"] * sentinel]
+
+    def ask(self, *words: Any) -> Any:
+        connection = self.redis.Connection(host="127.0.0.1", port=self.port, protocol=2, decode_responses=True, socket_timeout=5)
+        try:
+            connection.send_command(*words or ["PING"])
+            return connection.read_response()
+        finally:
+            connection.disconnect()
+
+
+def running(make: Callable[[], Server]) -> Any:
+    """A fixture for one server that a module's tests share."""
+
+    @pytest.fixture(scope="module")
+    def server() -> Iterator[Server]:
+        with make().running() as started:
+            yield started
+
+    return server

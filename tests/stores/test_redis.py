@@ -1,0 +1,134 @@
+"""Redis and Valkey as the store, against real servers."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.errors import AuthenticationError, LossReason
+from tenure.testing import StoreContract
+from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_servers import Redis, running
+from tests.support import eventually
+from tests.support_cluster import free_ports
+
+server = running(Redis)
+
+
+def command(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-m", "tenure", *words], capture_output=True, text=True, check=False)
+
+
+class TestRedis(StoreContract):
+    @pytest.fixture
+    def store_url(self, server: Redis) -> str:
+        return f"{server.url}/3"
+
+
+class TestValkey(StoreContract):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def store_url(cls) -> Iterator[str]:
+        with Redis(name="valkey-server").running() as valkey:
+            yield valkey.url.replace("redis:", "valkey:")
+
+
+class TestCluster(StoreContract):
+    """The URL names a node that has no slot."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def store_url(cls) -> Iterator[str]:
+        buses = free_ports(2)
+        with contextlib.ExitStack() as stack:
+            empty, full = (stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses)
+            full.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+            empty.ask("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
+            eventually(lambda: all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full)), 20.0, "the Cluster is formed")
+            yield empty.url
+
+
+def test_one_holder_under_kills_and_a_restart_that_forgets_all(server: Redis, tmp_path: Path) -> None:
+    one_holder_at_a_time(f"{server.url}?grace=1&namespace=kills", tmp_path, server.restart)
+
+
+def test_first_lease_waits_and_says_so_unless_init_has_run(server: Redis, caplog: pytest.LogCaptureFixture) -> None:
+    url = f"{server.url}?namespace=first"
+    with tenure.connect(url) as coordinator:
+        assert not coordinator.ready()
+        with pytest.raises(tenure.Unavailable, match=r"grants nothing for another (29|30).*tenure init"):
+            coordinator.acquire("job", timeout=0.5)
+        eventually(lambda: "store.grace" in caplog.text, 5.0, "the log says so")
+        assert command("init", "--connect", url).stdout.endswith("is ready\n")
+        assert coordinator.acquire("job", lease_time=0.1, timeout=0.5)
+    with pytest.raises(tenure.UsageError, match="grace=30, and this process has grace=5"):
+        tenure.connect(f"{url}&grace=5")
+
+
+def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
+    url = f"{server.url}?grace=1&namespace=flush"
+    with tenure.connect(url) as one, tenure.connect(url) as other:
+        lease = one.acquire("job", lease_time=600)
+        assert lease is not None
+        assert (lease.remaining() <= 1, lease.confidence) == (True, "held")
+        server.ask("FLUSHALL")
+        assert other.acquire("job") is None
+        assert (lease.warnings, lease.release()) == (0, True)
+
+
+@pytest.mark.long
+def test_holder_keeps_its_name_when_sentinel_promotes_a_replica() -> None:
+    with contextlib.ExitStack() as stack:
+        primary = stack.enter_context(Redis().running())
+        stack.enter_context(Redis(f"replicaof 127.0.0.1 {primary.port}").running())
+        eventually(lambda: "state=online" in primary.ask("INFO", "replication"), 20.0, "the replica follows")
+        watching = (f"sentinel monitor shop 127.0.0.1 {primary.port} 1", "sentinel down-after-milliseconds shop 500")
+        sentinel = stack.enter_context(Redis(*watching, sentinel=True).running())
+        url = f"redis+sentinel://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{sentinel.port}/shop/1?grace=8"
+        assert command("init", "--connect", url).returncode == 0
+        one, other = stack.enter_context(tenure.connect(url)), stack.enter_context(tenure.connect(url, timeout=20))
+        assert "min-replicas-to-write" in one.promises.warnings[-1]
+        lease = one.acquire("job", auto_extend=True)
+        assert lease is not None
+        primary.stop()
+        assert other.acquire("job") is None
+        assert lease.release()
+
+
+def test_outage_is_unavailable_and_ends_the_lease() -> None:
+    with Redis().running() as own, tenure.connect(f"{own.url}?grace=0", timeout=0.3) as coordinator:
+        lease = coordinator.acquire("job", lease_time=0.5, auto_extend=True)
+        assert lease is not None
+        own.stop()
+        assert lease.lost.wait(5)
+        assert lease.lost.reason is LossReason.UNREACHABLE
+        with pytest.raises(tenure.Unavailable, match="refused"):
+            coordinator.acquire("job")
+
+
+def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:
+    url = f"redis://app:right-horse@127.0.0.1:{server.port}?grace=0&namespace=acl"
+    server.ask(*command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split())
+    with tenure.connect(url) as coordinator:
+        assert coordinator.acquire("job", lease_time=0.3)
+        assert [info.name for info in coordinator.leases()] == ["job"]
+    with pytest.raises(AuthenticationError) as raised:
+        tenure.connect(url.replace("right", "wrong"))
+    assert "horse" not in str(raised.value)
+
+
+def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
+    with Redis("maxmemory 64mb", "maxmemory-policy allkeys-lru").running() as own:
+        examined = command("doctor", "--connect", own.url)
+        assert examined.returncode == 1
+        assert all(words in examined.stdout for words in ("Eviction", "nothing is granted for another", "Records may go back"))
+        own.ask("REPLICAOF", "127.0.0.1", server.port)
+        with pytest.raises(tenure.Unavailable, match="replica"):
+            tenure.connect(own.url, timeout=0.3)
+        own.ask("REPLICAOF", "NO", "ONE")
