@@ -8,7 +8,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -28,6 +28,12 @@ def find_programs() -> Path:
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[str]:
     """The address of a PostgreSQL server of this module's tests."""
+    with running_postgres() as address:
+        yield address
+
+
+@contextmanager
+def running_postgres() -> Iterator[str]:
     psycopg, programs = pytest.importorskip("psycopg"), find_programs()
     # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
     user = "nobody" if os.getuid() == 0 else None

@@ -1,0 +1,1 @@
+"""Billing under every fault at once. ``python -m bench.billing --help`` says more."""
