@@ -55,7 +55,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "uvloop": (ENV,),
     "msgpack": ("cluster/protocol/codec.py",),
     "prometheus_client": ("src/tenure/observe/metrics.py", "src/tenure/web/application.py"),
-    "cronsim": ("src/tenure/jobs/times.py",),
+    "cronsim": ("src/tenure/core/jobs/times.py",),
     "time": (ENV, PROVIDERS, "src/tenure/cli/", TESTING),
     "secrets": (),
     "uuid": (),

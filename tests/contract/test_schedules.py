@@ -55,10 +55,10 @@ def test_each_time_is_run_for_once_by_one_of_all(ways: Coordinators, form: Form,
 
 
 def call(form: Form, way: Any, verb: str, name: str) -> Any:
-    """Call a verb of ``coordinator.schedules``."""
+    """Call a verb of ``coordinator.jobs``."""
     if isinstance(form, Asyncio):
-        return asyncio.run_coroutine_threadsafe(getattr(way.aio.schedules, verb)(name), form.loop).result(20)
-    return getattr(way.schedules, verb)(name)
+        return asyncio.run_coroutine_threadsafe(getattr(way.aio.jobs, verb)(name), form.loop).result(20)
+    return getattr(way.jobs, verb)(name)
 
 
 def times_pass() -> None:

@@ -49,7 +49,7 @@ def test_exit_keeps_the_name_in_every_form(form: str) -> None:
                 tenure.LeaderLatch(coordinator, OPTIONS).run("job", leave)
             elif form == "schedule":
                 with tenure.leader_scheduled(tenure.LeaderElector(coordinator, OPTIONS), "job", every=0.1)(leave):
-                    eventually(lambda: coordinator.schedules.state("job").runs)
+                    eventually(lambda: coordinator.jobs.state("job").runs)
             elif form == "acquire_all":
                 leases = coordinator.acquire_all(["job", "other"], free_early=False)
                 assert leases is not None

@@ -28,7 +28,7 @@ from tenure.cluster.storage import journal_format, open_storage
 from tenure.core import arguments
 from tenure.core import limits as argument_limits
 from tenure.core.candidates import CandidateInfo
-from tenure.core.schedule_records import Control, RunLog, control_key, log_key
+from tenure.core.jobs.schedules import Control, RunLog, control_key, log_key
 from tenure.core.values import Outcome
 from tenure.recipes.migration import record_key, record_value
 from tests.net.test_handshake import shake

@@ -153,7 +153,7 @@ def beats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
     with ExitStack() as stack:
         coordinator = stack.enter_context(tenure.local())
         # Beat closes what it has opened, and the records must outlive it.
-        shared = type("Shared", (), {"close": lambda self: None, "records": coordinator.records})()
+        shared = type("Shared", (), {"close": lambda self: None, "__getattr__": lambda self, name: getattr(coordinator, name)})()
         monkeypatch.setattr(integration, "connect_as_configured", lambda settings: shared)
         monkeypatch.setattr(integration, "LeaderLatch", lambda _, options: tenure.LeaderLatch(coordinator, options))
         stack.callback(celery.current_app._get_current_object().set_current)

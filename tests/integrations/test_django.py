@@ -268,3 +268,40 @@ def test_setting_of_none_is_not_set(project: Path, tenure_group: NodeGroup) -> N
     (project / "settings.py").write_text(SETTINGS + 'TENURE = {"CONNECT": None, "SECRET_FILE": None}')
     printed, complaint = start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)
     assert printed == "stock imported\n", complaint
+
+
+JOB = """
+from tenure.integrations.django import job
+from shop.models import Stock
+
+def stocks(run, after):
+    return Stock.objects.filter(pk__gt=after or 0).order_by("pk").values_list("pk", flat=True)[:2]
+
+@job("count", each=stocks)
+def count(run, pk):
+    run.step("print", lambda key: print(run.id, Stock.objects.get(pk=pk).pk, flush=True))
+"""
+COUNT = """
+import django; django.setup()
+from django.core.management import call_command
+from django.db import transaction
+from tenure.integrations.django import coordinator, start_schedules
+from tenure.testing import eventually
+from shop.models import Stock
+from shop.schedules import count
+
+call_command("migrate", run_syncdb=True, verbosity=0)
+with transaction.atomic():
+    Stock.objects.bulk_create(Stock(pk=pk) for pk in (1, 2, 3))
+    count.run("here")
+start_schedules()
+count.submit("worker")
+eventually(lambda: not list(coordinator().jobs.runs()), 20)
+"""
+
+
+def test_job_runs_in_a_callers_transaction_and_in_a_worker(project: Path) -> None:
+    (project / "shop" / "schedules.py").write_text(JOB)
+    (project / "counting.py").write_text(COUNT)
+    printed, complaint = start(project, "local", "counting").communicate(timeout=60)
+    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "worker") for pk in (1, 2, 3)], complaint

@@ -16,10 +16,10 @@ import tenure
 import tenure.electors
 import tenure.observe
 from tenure import leader_scheduled
+from tenure.core.jobs import times as _schedule_times
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS
 from tenure.core.records import AsyncRecords, Records
 from tenure.jobs import schedule as schedules
-from tenure.jobs import times as _schedule_times
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 

@@ -19,9 +19,9 @@ import tenure.electors
 import tenure.strategic
 from tenure import ElectionOptions, leader_scheduled
 from tenure.core.errors import UsageError
+from tenure.core.jobs.times import AGAIN_MIN_MS, RETRY_MS, Cron, Plan, moment, zone_of
 from tenure.electors.run import Run
 from tenure.jobs import schedule as schedules
-from tenure.jobs.times import AGAIN_MIN_MS, RETRY_MS, Cron, Plan, moment, zone_of
 from tenure.strategic import RankedStrategy
 from tenure.testing import FakeCoordinator
 from tests.support import eventually

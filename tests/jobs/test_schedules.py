@@ -17,10 +17,10 @@ import tenure
 import tenure.electors
 from tenure import UsageError, leader_scheduled
 from tenure.cluster.client.backend import raft_of
+from tenure.core.jobs import times as _schedule_times
+from tenure.core.jobs.times import Every, Plan, zone_of
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
 from tenure.jobs import schedule as schedules
-from tenure.jobs import times as _schedule_times
-from tenure.jobs.times import Every, Plan, zone_of
 from tenure.testing import FakeCoordinator
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import waiting

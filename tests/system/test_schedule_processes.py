@@ -34,7 +34,7 @@ def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_request
         return not runs or runs[0].outcome != "running"
 
     with tenure.connect(tenure_group.endpoints) as coordinator:
-        schedules = coordinator.schedules
+        schedules = coordinator.jobs
         try:
             for _ in range(3):
                 start()

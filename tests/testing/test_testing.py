@@ -370,5 +370,6 @@ def test_leases_are_handed_over_records_watched_and_schedules_steered_while_time
         assert next(watch) == ("config/a", None)
     assert tenure_fake.lose("job") == 1
     assert resumed.lost.is_set()
-    tenure_fake.schedules.pause("report")
-    assert tenure_fake.schedules.state("report").paused
+    assert tenure.job(tenure_fake, "report")(print).submit("a")
+    tenure_fake.jobs.pause("report")
+    assert tenure_fake.jobs.state("report").paused

@@ -104,14 +104,18 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
         for number, value in enumerate(RECORDS):
             coordinator.records.put(f"schedule:log-{number}", value)
             coordinator.records.put(f"schedule/control-{number}", value)
+            for name in (f"log-{number}", f"control-{number}"):
+                coordinator.records.put(f"job/about/{name}", b'{"format":1,"name":"%s","kind":"schedule"}' % name.encode())
+            for kind in ("about", "open/real", "twice/real"):
+                coordinator.records.put(f"job/{kind}/{number}", value)
         for key in ("schedule:", "schedule:/", "schedule/"):
             coordinator.records.put(key, b"{}")
-        coordinator.schedules.pause("real")
+        tenure.job(coordinator, "real")(print).submit("a")
 
         assert strict(get(port, "/api/leases"))["found"] == len(METADATA)
         assert len(strict(get(port, "/api/name?name=job"))["candidates"]) == len(METADATA)
         assert b'tenure_leading{name="job"} %d' % len(METADATA) in get(metrics_port, "/metrics")
-        for command, shown in (("leases", "job"), ("leases --history job", "job"), ("schedules list", "real")):
+        for command, shown in (("leases", "job"), ("leases --history job", "job"), ("jobs list", "real")):
             done = support_cli.tenure([*command.split(), "--connect", group.endpoints, "--json"], tmp_path)
             assert done.returncode == 0, done.stderr
             assert shown in str(strict(done.stdout))

@@ -34,7 +34,7 @@ COMMANDS: dict[str, str] = {
     "once": "run a command once in the life of the raft group",
     "status": "show the members, the raft leader, and whether it has a majority",
     "leases": "show who holds what",
-    "schedules": "pause, resume and run schedules, and show what ran when",
+    "jobs": "show jobs and schedules, pause or run them, and answer their doubts",
     "doctor": "find what will go wrong, and how to prevent it",
     "bench": "measure how fast the raft group grants names",
     "web": "serve a page that shows members and leases",

@@ -14,7 +14,6 @@ from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.members import AsyncMembers, Members
 from tenure.core.promises import Promises
 from tenure.core.records import AsyncRecords, Records
-from tenure.core.schedule_records import AsyncSchedules, Schedules
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
 from tenure.core.verbs import Backends, VerbsBase, awaited, iterated
 from tenure.core.watch import AsyncWatch, LeaseFeed, Watch
@@ -67,13 +66,8 @@ class Coordinator(CandidateVerbs):
 
     @property
     def jobs(self) -> Jobs:
-        """The jobs of all processes: see their runs, answer a doubt, pause one."""
+        """The jobs and schedules of all processes: see what ran when, pause one, answer a doubt."""
         return Jobs(self)
-
-    @property
-    def schedules(self) -> Schedules:
-        """The schedules of all processes: pause, resume, run one now, see what ran when."""
-        return Schedules(self._backends)
 
     def acquire(
         self,
@@ -379,11 +373,6 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     def jobs(self) -> AsyncJobs:
         """See ``Coordinator.jobs``."""
         return AsyncJobs(self)
-
-    @property
-    def schedules(self) -> AsyncSchedules:
-        """See ``Coordinator.schedules``."""
-        return AsyncSchedules(self._backends)
 
     async def acquire(
         self,

@@ -47,11 +47,12 @@ class RunClaims:
         self._unused: dict[str, Claim] = {}
         self._writing = threading.Lock()
 
-    def claim(self, job: Any, store: str, now: datetime, lease: Lease, added: float | None) -> Claim:
+    def claim(self, job: Any, store: str, now: datetime, lease: Lease, added: float | None, *, paused: bool = False) -> Claim:
         """Claim the due runs of a job. Raises CoordinationError if the record may not have been written.
 
         Args:
             added: when this process added or changed the job, if each process has a copy of its own.
+            paused: write the runs down, and leave them out.
         """
         job = copy_of(job)
         key, found = self._key(store, job.id, shared=added is None), job.next_run_time
@@ -71,7 +72,11 @@ class RunClaims:
             times = job._get_run_times(now)
             claim = Claim(key, lease.token, found, job.next_run_time, times[-1:] if job.coalesce else times, before)
             if times:
-                self._unused[key] = claim
+                if paused:
+                    claim = replace(claim, first=job.trigger.get_next_fire_time(times[-1], now), times=[])
+                    self._unused.pop(key, None)
+                else:
+                    self._unused[key] = claim
                 self._records.put(key, f"{times[-1].timestamp()} {now.timestamp()}".encode(), lease=lease, timeout=TIMEOUT_S)
         return claim
 

@@ -24,6 +24,7 @@ from tenure.core.lease import Lease
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
+from tenure.integrations._listing import Entry, Listing
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
 
 with extra("apscheduler"):
@@ -34,11 +35,13 @@ with extra("apscheduler"):
     from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
     from apscheduler.schedulers.base import STATE_PAUSED, STATE_RUNNING, BaseScheduler
     from apscheduler.schedulers.blocking import BlockingScheduler as _BlockingScheduler
+    from apscheduler.triggers.date import DateTrigger
 
 __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 
 log = logging.getLogger(__name__)
 
+NAME: Final = "apscheduler"
 # APScheduler's default for ``misfire_grace_time``. It is shorter than a failover.
 DEFAULT_GRACE_S: Final = 1
 # The longest wait for a leader that does not count against that default.
@@ -67,7 +70,7 @@ class _LeaderMixin(BaseScheduler):
         self,
         *args: Any,
         coordinator: Coordinator,
-        leader_name: str = "apscheduler",
+        leader_name: str = NAME,
         leader_options: ElectionOptions | None = None,
         refresh: float = 1.0,
         **kwargs: Any,
@@ -82,6 +85,9 @@ class _LeaderMixin(BaseScheduler):
         require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)
+        self._listing = Listing(coordinator, "apscheduler", leader_name, self._entries, usual=leader_name == NAME)
+        # The names of the periodic jobs that this process has added or seen.
+        self._periodic: set[str] = set()
         # There is a latch while the scheduler or its last jobs run. The lock is reentrant for ``shutdown`` in a signal handler.
         self._latch: LeaderLatch | None = None
         self._latch_lock = threading.RLock()
@@ -92,6 +98,8 @@ class _LeaderMixin(BaseScheduler):
         # By store and id: when a job in memory was added or changed.
         self._added: dict[tuple[str, str], float] = {}
         super().__init__(*args, **kwargs)
+        self.add_listener(self._note_run, events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR)
+        self.add_listener(self._note_removal, events.EVENT_JOB_REMOVED)
         self.add_listener(self._note_change, events.EVENT_JOB_ADDED | events.EVENT_JOB_MODIFIED)
         self.add_listener(self._note_state, events.EVENT_SCHEDULER_STARTED | events.EVENT_SCHEDULER_SHUTDOWN)
         self.add_listener(self._note_state, events.EVENT_SCHEDULER_PAUSED | events.EVENT_SCHEDULER_RESUMED)
@@ -108,7 +116,18 @@ class _LeaderMixin(BaseScheduler):
         if not given.get("id") and (self._in_memory(alias) or (alias == "default" and alias not in self._jobstores)):
             hint = 'give it the same id in every process, such as id="report", or add a shared job store first'
             raise UsageError("a job in the memory store has no id, so each process would run its own copy", hint)
-        return super().add_job(*args, **kwargs)
+        job = super().add_job(*args, **kwargs)
+        self._is_listed(job, alias)
+        return job
+
+    def _is_listed(self, job: Any, alias: str) -> bool:
+        """Whether the job belongs into the list of all jobs. If so, it gets there soon."""
+        if isinstance(job.trigger, DateTrigger):
+            return False
+        if (name := _listed(alias, job.id)) not in self._periodic:
+            self._periodic.add(name)
+            self._listing.changed()
+        return True
 
     def _in_memory(self, alias: str) -> bool:
         return isinstance(self._jobstores.get(alias), MemoryJobStore)
@@ -116,6 +135,38 @@ class _LeaderMixin(BaseScheduler):
     def _note_change(self, event: Any) -> None:
         if self._in_memory(event.jobstore):
             self._added[event.jobstore, event.job_id] = _now()
+
+    def _note_run(self, event: Any) -> None:
+        name, due, error = _listed(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
+        self._listing.note(name, due, due, datetime.now(timezone.utc), "completed" if error is None else "failed", error)
+
+    def _note_removal(self, event: Any) -> None:
+        self._periodic.discard(_listed(event.jobstore, event.job_id))
+
+    def _entries(self, listed: list[str]) -> Iterator[Entry]:
+        for name in {*listed, *self._periodic.copy()}:
+            job = self._look_up(name)
+            if job is not None and not isinstance(job.trigger, DateTrigger):
+                executor = self._executors.get(job.executor)
+                free = executor is not None and self.is_leader and executor._instances.get(job.id, 0) < job.max_instances
+                yield Entry(name, str(job.trigger), job.next_run_time, partial(self._run_now, job) if free else None)
+
+    def _look_up(self, name: str) -> Any:
+        """One job at a time: a store that lists all deletes those whose function this release does not have."""
+        with self._jobstores_lock:
+            if not self.running:
+                raise UsageError("the scheduler is shut down")
+            for alias, store in self._jobstores.items():
+                job_id = name.removeprefix(_listed(alias, ""))
+                with suppress(LookupError):
+                    if _listed(alias, job_id) == name and (job := store.lookup_job(job_id)) is not None:
+                        return job
+        return None
+
+    def _run_now(self, job: Any) -> None:
+        job = copy_of(job)
+        job.misfire_grace_time = None
+        self._lookup_executor(job.executor).submit_job(job, [datetime.now(self.timezone)])
 
     def _note_state(self, event: Any) -> None:
         self._on_time_since = _now()
@@ -168,10 +219,12 @@ class _LeaderMixin(BaseScheduler):
         self._claims.give_back(lease)
         while self._busy() and not lease.lost.wait(LOOK_S):
             pass
+        self._listing.finish(lease)
 
     def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> Claim:
         added = self._added.get((alias, job.id), math.inf) if self._in_memory(alias) else None
-        return self._claims.claim(job, alias, now, lease, added)
+        paused = self._is_listed(job, alias) and self._listing.paused(_listed(alias, job.id))
+        return self._claims.claim(job, alias, now, lease, added, paused=paused)
 
     def _forget(self, claim: Claim, lease: Lease) -> None:
         self._claims.forget(claim, lease)
@@ -183,6 +236,7 @@ class _LeaderMixin(BaseScheduler):
         """Run APScheduler's own round, if this process leads. Returns the seconds until the next one."""
         if lease is None:
             return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
+        self._listing.lead(lease)
         began, view = _now(), _Round(self, lease, claim)
         wait: float | None = None
         try:
@@ -308,6 +362,11 @@ def _now() -> float:
     return datetime.now(timezone.utc).timestamp()
 
 
+def _listed(alias: str, job_id: str) -> str:
+    """A job's name in the list of all jobs."""
+    return job_id if alias == "default" else f"{alias}:{job_id}"
+
+
 def _times_of(claim: Claim, now: datetime) -> list[datetime]:
     return claim.times
 
@@ -375,6 +434,9 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
 
     def _forget(self, claim: Claim, lease: Lease) -> None:
         self._claim_thread.submit(super()._forget, claim, lease)
+
+    def _run_now(self, job: Any) -> None:
+        self._eventloop.call_soon_threadsafe(super()._run_now, job)
 
     def _claim_all(self) -> tuple[Lease | None, Claimer]:
         lease, now = self._stand(), datetime.now(self.timezone)

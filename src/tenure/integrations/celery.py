@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from datetime import datetime
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, timezone
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
@@ -17,6 +20,7 @@ from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import connect_as_configured
+from tenure.integrations._listing import Entry, Listing
 
 with extra("celery"):
     from celery import beat
@@ -30,6 +34,7 @@ LOOK_S: Final = 1.0
 LEASE_S: Final = 3.0
 # A leader that waits this long for the broker steps down.
 STUCK_S: Final = 5.0
+NAME: Final = "celery-beat"
 
 
 class _NoBroker(Exception):
@@ -54,6 +59,9 @@ class Scheduler(beat.Scheduler):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._coordinator: Coordinator | None = None
         self._latch: LeaderLatch | None = None
+        self._listing: Listing | None = None
+        # Whether the entry that was reserved last is paused.
+        self._left_out = False
         # The token under which the schedule was read.
         self._token = 0
         # By name: each entry's last run and count, as this beat began with them.
@@ -68,7 +76,7 @@ class Scheduler(beat.Scheduler):
 
     @property
     def _name(self) -> str:
-        return str(self.app.conf.get("tenure_beat_name", "celery-beat"))
+        return str(self.app.conf.get("tenure_beat_name", NAME))
 
     def setup_schedule(self) -> None:
         # In the order of beat's default scheduler. That of the base class drops the built-in entries again.
@@ -110,6 +118,7 @@ class Scheduler(beat.Scheduler):
             self._coordinator = connect_as_configured(
                 {"TENURE_CONNECT": conf.get("tenure_connect"), "TENURE_SECRET_FILE": conf.get("tenure_secret_file")}
             )
+            self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)
         latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S)))
         self._reach_broker()
         # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
@@ -153,6 +162,8 @@ class Scheduler(beat.Scheduler):
                 self._records.put(key, value.split()[0], lease=lease)
         self._heap = None
         self._token = lease.token
+        assert self._listing is not None
+        self._listing.lead(lease)
         log.info("celery.leads name=%s token=%d", self._name, lease.token)
 
     def _restore(self, entry: Any, value: bytes | None) -> None:
@@ -189,6 +200,7 @@ class Scheduler(beat.Scheduler):
         if not self._just_sent:
             self._reach_broker()
             _ = self.producer
+        self._left_out = self._listing is not None and self._listing.paused(entry.name)
         following = super().reserve(entry)
         key = self._key(entry)
         self._unsure[key] = lease.token, self._encode(entry)
@@ -196,15 +208,39 @@ class Scheduler(beat.Scheduler):
         del self._unsure[key]
         return following
 
+    def apply_entry(self, *args: Any, **kwargs: Any) -> None:
+        left_out, self._left_out = self._left_out, False
+        if not left_out:
+            super().apply_entry(*args, **kwargs)
+
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         try:
-            result = super().apply_async(*args, **kwargs)
+            result = self._send(*args, **kwargs)
         except beat.SchedulingError as error:
             # The task may have reached the broker, so nobody sends it again. Another machine may do better with the next one.
             self._step_down(error)
             raise
         self._just_sent = True
         return result
+
+    def _send(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
+        began, failure = datetime.now(timezone.utc), None
+        try:
+            return super().apply_async(entry, *args, **kwargs)
+        except beat.SchedulingError as error:
+            failure = error
+            raise
+        finally:
+            if self._listing is not None:
+                self._listing.note(entry.name, began, began, datetime.now(timezone.utc), "failed" if failure else "sent", failure)
+
+    def _entries(self, listed: list[str]) -> Iterator[Entry]:
+        for entry in list(self.schedule.values()):
+            next_run = None
+            # A schedule of the user's need not have an estimate.
+            with suppress(Exception):
+                next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
+            yield Entry(entry.name, repr(entry.schedule).strip("<>"), next_run, partial(self._send, entry, advance=False))
 
     @property
     def _records(self) -> Records:
@@ -218,6 +254,8 @@ class Scheduler(beat.Scheduler):
         if self._ticking:
             # Beat's handler of TERM has interrupted a tick. Beat calls this again when the tick has ended.
             return
+        if self._listing is not None:
+            self._listing.finish()
         latch, self._latch = self._latch, None
         if latch is not None:
             latch.close()

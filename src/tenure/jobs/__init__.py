@@ -1,8 +1,9 @@
 """Work that one process of many does: jobs that are finished through kills, and functions that run at certain times."""
 
+from tenure.core.jobs.registry import JobState
 from tenure.core.jobs.runs import Doubt, RunState
+from tenure.core.jobs.schedules import ScheduledRun
 from tenure.core.jobs.verbs import AsyncJobs, Jobs
-from tenure.core.schedule_records import ScheduledRun, ScheduleState
 from tenure.jobs.decorator import AsyncJob, Job, job
 from tenure.jobs.options import JobOptions
 from tenure.jobs.schedule import AsyncSchedule, Schedule, leader_scheduled
@@ -16,12 +17,12 @@ __all__ = [
     "Doubt",
     "Job",
     "JobOptions",
+    "JobState",
     "Jobs",
     "NotDone",
     "Run",
     "RunState",
     "Schedule",
-    "ScheduleState",
     "ScheduledRun",
     "job",
     "leader_scheduled",

@@ -12,8 +12,8 @@ from typing import Any
 from tenure.core.errors import CoordinationError
 from tenure.core.jobs.ledger import Ledger
 from tenure.core.jobs.runs import ERROR_MAX_CHARACTERS, RunRecord, State
+from tenure.core.jobs.schedules import Control, control_key
 from tenure.core.runtime.forks import ending_children
-from tenure.core.schedule_records import Control, control_key
 from tenure.electors.callables import check_returned
 from tenure.electors.context import AnyLease
 from tenure.jobs.options import JobOptions, seconds

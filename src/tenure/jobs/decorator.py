@@ -16,6 +16,7 @@ from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.jobs.ledger import Ledger
 from tenure.core.jobs.runs import Item, RunState, version_of
+from tenure.core.jobs.times import CatchUp, Plan, zone_of
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import without_loop
@@ -25,7 +26,6 @@ from tenure.jobs.claim import Definition
 from tenure.jobs.options import JobOptions
 from tenure.jobs.schedule import UTC, set_within
 from tenure.jobs.steps import AsyncRun, Run
-from tenure.jobs.times import CatchUp, Plan, zone_of
 from tenure.jobs.worker import Worker
 
 DEFAULTS: Final = JobOptions()

@@ -21,11 +21,14 @@ from typing import Any, Final, overload
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.jobs.ledger import Store
+from tenure.core.jobs.registry import About, register
+from tenure.core.jobs.schedules import Control, RunLog, at, control_key, log_key
+from tenure.core.jobs.times import AHEAD_MS, RETRY_MS, CatchUp, Plan, zone_of
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.forks import ending_children, this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import settled, without_loop
-from tenure.core.schedule_records import Control, Outcome, RunLog, at, control_key, log_key
 from tenure.core.values import Record
 from tenure.electors import context
 from tenure.electors.blocking import LeaderElector
@@ -35,7 +38,6 @@ from tenure.electors.options import require_one_leader
 from tenure.electors.results import ActionFailed, LeaseLost, RunResult, Skipped
 from tenure.electors.run import Run
 from tenure.electors.tasks import AsyncLeaderElector
-from tenure.jobs.times import AHEAD_MS, RETRY_MS, CatchUp, Plan, zone_of
 from tenure.strategic.elector import CandidateMixin
 
 __all__ = ["AsyncSchedule", "Schedule", "leader_scheduled"]
@@ -114,7 +116,7 @@ def leader_scheduled(
             f"the elector of a schedule is {type(elector).__name__}", "give a LeaderElector or an AsyncLeaderElector"
         )
     stored = elector._full_name(name)
-    arguments.name(log_key(stored), "the key of the schedule's record")
+    arguments.name(f"schedule:{stored}", "the key of the schedule's record")
     plan = Plan(every, cron, jitter, catch_up, zone_of(timezone))
     require_one_leader(elector.options, "a schedule")
     kind: Any = AsyncSchedule if isinstance(elector, AsyncLeaderElector) else Schedule
@@ -147,9 +149,17 @@ class ScheduleBase(ABC):
         self._seen_ms: int | None = None
         # The operators' record, if the time that is due is that of a request.
         self._request: Record | None = None
+        self._registered = False
 
     def _now_ms(self) -> int:
         return _now_ms()
+
+    async def _register(self) -> None:
+        """Enter the list of all jobs. That is for people, so a failure only means another try later."""
+        if not self._registered:
+            with contextlib.suppress(CoordinationError):
+                await register(Store(self._coordinator, ASIDE_S), About.of(self._full_name, "schedule", self._plan))
+                self._registered = True
 
     def _time_of_request(self, control: Control, now_ms: int) -> int:
         return now_ms
@@ -170,7 +180,7 @@ class ScheduleBase(ABC):
 
     def _requested(self, record: Record | None, control: Record | None) -> bool:
         wanted = Control.read(self._full_name, control)
-        return control is not None and control.version != self._void and wanted.requests(self._newest(record))
+        return control is not None and control.version != self._void and wanted.requests(self._full_name, self._newest(record))
 
     def _due(self, record: Record | None, control: Record | None, lease: context.AnyLease | None = None) -> int | None:
         """Return the time to run for, or None. ``lease``: the one to run under, if it is there already."""
@@ -285,6 +295,7 @@ class ScheduleBase(ABC):
 
     async def _step(self) -> None:
         """After a nap: run if a time is due, or else wake up if somebody asked for a run."""
+        await self._register()
         if self._nap_s() > 0:
             now = self._elector._coordinator.monotonic()
             if now < self._next_look:
@@ -326,16 +337,16 @@ class ScheduleBase(ABC):
         self._saw(due)
         try:
             await self._call(at(due).astimezone(self._plan.zone))
-        except Exception:
-            await self._end(log, "failed", lease, written)
+        except Exception as error:
+            await self._end(log, lease, written, error)
             raise
-        await self._end(log, "completed", lease, written)
+        await self._end(log, lease, written, None)
         return True
 
-    async def _end(self, log: RunLog, outcome: Outcome, lease: context.AnyLease, written: Record) -> None:
+    async def _end(self, log: RunLog, lease: context.AnyLease, written: Record, error: Exception | None) -> None:
         # For people only, so a failure changes nothing.
         with contextlib.suppress(CoordinationError):
-            await self._put(log.end(self._now_ms(), outcome), lease, written, ASIDE_S)
+            await self._put(log.end(self._now_ms(), "completed" if error is None else "failed", error), lease, written, ASIDE_S)
 
 
 class Schedule(ScheduleBase):

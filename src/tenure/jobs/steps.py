@@ -14,10 +14,10 @@ from typing import Any, Final, Generic, TypeVar
 from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.jobs.runs import RESULT_MAX_BYTES, Intent, Step, Suspect, Verdict, as_json, encode
+from tenure.core.jobs.schedules import at
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.core.runtime.steps import without_loop
-from tenure.core.schedule_records import at
 from tenure.jobs.claim import Claim, Gone, Halt, NeverRan
 from tenure.jobs.options import YEARS_MS, seconds
 
@@ -268,7 +268,7 @@ class _Call:
     async def _list_twice(self) -> None:
         suspect = self._suspect
         log.error("job.twice name=%s id=%s step=%s key=%s", suspect.job, suspect.id, suspect.step, suspect.key)
-        await self._ledger.write(self._ledger.key("twice", suspect.key), suspect)
+        await self._ledger.write(self._ledger.key("twice", suspect.key), replace(suspect, listed=self._ledger.now()))
 
 
 def unreached(name: str) -> Halt:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tenure.core.jobs.runs import Marker, Verdict
+from tenure.core.jobs.runs import Marker, Suspect, Verdict
+from tenure.core.jobs.schedules import RUNS_KEPT
 from tenure.core.runtime.steps import settled
-from tenure.core.schedule_records import RUNS_KEPT
 from tenure.jobs.claim import Definition
 from tenure.jobs.options import seconds
 
@@ -31,4 +31,7 @@ async def sweep(job: Definition) -> None:
                     await settled(ledger.records.delete(ledger.key("done", marker.id), lease=lease))
     for key, verdict in verdicts:
         if verdict.at < before and key.split("/")[3] not in births and not job.stopping.is_set():
+            await settled(ledger.records.delete(key))
+    for key, suspect in await ledger.all(Suspect, ledger.prefix("twice")):
+        if suspect.listed < before:
             await settled(ledger.records.delete(key))

@@ -112,6 +112,7 @@ async def _try(claim: Claim) -> None:
     # While a run only looks again, a person can still answer.
     run.state = "in_doubt" if run.state == "in_doubt" else "running"
     run.tries, run.version = run.tries + (spent is None), job.version
+    run.began, run.node_id, run.token = run.began or ledger.now(), claim.lease.node_id, claim.lease.token
     await claim.save()
     try:
         if job.each is not None and run.parent is None:

@@ -14,9 +14,10 @@ from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.jobs.ledger import ID_MAX_CHARACTERS, slot
 from tenure.core.jobs.registry import About, register
 from tenure.core.jobs.runs import RunRecord, RunState, as_json
+from tenure.core.jobs.schedules import RUNS_KEPT, Control, control_key, run_id
+from tenure.core.jobs.times import Plan
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.forks import this_process
-from tenure.core.schedule_records import RUNS_KEPT, Control, control_key, run_id
 from tenure.core.values import Record
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.context import AnyLease
@@ -27,7 +28,6 @@ from tenure.jobs.finder import Finder
 from tenure.jobs.options import seconds
 from tenure.jobs.schedule import AsyncSchedule, Schedule, ScheduleBase
 from tenure.jobs.sweep import sweep
-from tenure.jobs.times import Plan
 from tenure.jobs.tries import create_under, leases_of, ready_at, work
 
 log = logging.getLogger(__name__)
@@ -44,6 +44,9 @@ class _Times(ScheduleBase):
     """A job's schedule. It submits the run before it writes down that the time is used, so no crash loses a time."""
 
     worker: Worker
+
+    async def _register(self) -> None:
+        """The job has done that."""
 
     def _now_ms(self) -> int:
         return round(self.worker._job.ledger.now() * 1000)
@@ -134,7 +137,7 @@ class Worker(ABC):
 
     async def _register(self) -> None:
         if self._about is None:
-            about = await register(self._ledger, About(self.name, "job", self._job.version))
+            about = await register(self._ledger, About.of(self.name, "job", self._plan, self._job.version))
             if self._plan is not None:
                 # Times count from the job's first start in any process. So even its first time is caught up.
                 self._plan.begin(round(self._ledger.now() * 1000), round(about.since * 1000))
@@ -180,8 +183,7 @@ class Worker(ABC):
         return state
 
     async def _state_of(self, run: RunRecord) -> RunState:
-        found, marker = await self._ledger.run(run.id), await self._ledger.marker(run.id)
-        return (marker if marker is not None and (found is None or marker.ends(found)) else found or run).shown(self.name)
+        return await self._ledger.state(run.id) or run.shown(self.name)
 
     # Working.
 

@@ -5,6 +5,7 @@
 ``job/done/NAME/ID``               a ``Marker``; written before the open record is deleted
 ``job/verdict/NAME/BIRTH/KEY/N``   a ``Verdict`` on the call with token N; written once, by anybody
 ``job/twice/NAME/KEY``             a ``Suspect``; written by a sender that finds itself overruled
+``job/about/NAME``                 an ``About``: the entry in the list of all jobs
 ``job/bell/NAME``                  random bytes that change when there is new work, so nobody lists to find out
 =================================  ==========================================================================
 """
@@ -22,7 +23,7 @@ from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, FencedError, UsageError, VersionConflictError
-from tenure.core.jobs.runs import Intent, Marker, RunRecord, Step, Verdict, decode, encode
+from tenure.core.jobs.runs import Intent, Marker, RunRecord, RunState, Step, Verdict, decode, encode
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.steps import settled
 from tenure.core.values import Record
@@ -51,9 +52,10 @@ def slot(text: object) -> str:
 
 
 class Store:
-    """A coordinator of either kind, for code that both kinds share."""
+    """A coordinator of either kind, for code that both kinds share. ``timeout``: seconds for each request."""
 
-    def __init__(self, coordinator: Any) -> None:
+    def __init__(self, coordinator: Any, timeout: float | None = None) -> None:
+        self._timeout = timeout
         self.coordinator = coordinator
         self.records = coordinator.records
         self.blocks = coordinator is coordinator.blocking
@@ -70,7 +72,7 @@ class Store:
             await asyncio.sleep(seconds)
 
     async def get(self, key: str) -> Record | None:
-        found: Record | None = await settled(self.records.get(key))
+        found: Record | None = await settled(self.records.get(key, timeout=self._timeout))
         return found
 
     async def read(self, kind: type[T], key: str) -> T | None:
@@ -78,7 +80,8 @@ class Store:
         return None if found is None else decode(kind, key, found.value)
 
     async def write(self, key: str, value: object, lease: Any = None, expected_version: int | None = None) -> Record:
-        written: Record = await settled(self.records.put(key, encode(value), lease=lease, expected_version=expected_version))
+        put = self.records.put(key, encode(value), lease=lease, expected_version=expected_version, timeout=self._timeout)
+        written: Record = await settled(put)
         return written
 
     async def create(self, key: str, value: object, lease: Any = None) -> bool:
@@ -142,6 +145,12 @@ class Ledger(Store):
     async def ended(self, run: RunRecord) -> bool:
         marker = await self.marker(run.id)
         return marker is not None and marker.ends(run)
+
+    async def state(self, id: str) -> RunState | None:
+        """A run that is open, or that has ended and is still remembered."""
+        run, marker = await self.run(id), await self.marker(id)
+        found = marker if marker is not None and (run is None or marker.ends(run)) else run
+        return None if found is None else found.shown(self.name)
 
     async def verdict(self, run: RunRecord, step: Step, intent: Intent) -> Verdict | None:
         return await self.read(Verdict, self.verdict_key(run, step.key, intent.token))

@@ -112,6 +112,7 @@ class RunRecord:
         token_base: added to the tokens of its leases, so that they lie above its parent's on every backend.
         aside: an item that this loop has given up, and whose own run may not exist yet.
         misses: how many items in a row were set aside.
+        began, node_id, token: when its first try began, and who made the last one.
     """
 
     id: str
@@ -132,6 +133,9 @@ class RunRecord:
     token_base: int = 0
     aside: RunRecord | None = None
     misses: int = 0
+    began: float | None = None
+    node_id: str = ""
+    token: int = 0
 
     def __post_init__(self) -> None:
         # JSON gives mappings.
@@ -183,10 +187,13 @@ class Marker:
     due_ms: int | None = None
     parent: str | None = None
     after: Item | None = None
+    began: float | None = None
+    node_id: str = ""
+    token: int = 0
 
     @classmethod
     def of(cls, run: RunRecord, state: State, now: float) -> Marker:
-        return cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after)
+        return cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after, run.began, run.node_id, run.token)
 
     def ends(self, run: RunRecord) -> bool:
         """Whether ``run`` must not go on. An item of a new loop is not ended by the same item of an earlier one."""
@@ -207,6 +214,7 @@ class Suspect:
     token: int
     node_id: str
     sent: float
+    listed: float = 0.0
 
     def shown(self) -> Doubt:
         return Doubt(self.step, self.key, self.token, self.node_id, datetime.fromtimestamp(self.sent, timezone.utc), self.job, self.id)

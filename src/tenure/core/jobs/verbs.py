@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
 from tenure.core import arguments
 from tenure.core.errors import Unavailable, UsageError, VersionConflictError
 from tenure.core.jobs.ledger import Ledger, Store, job_name
-from tenure.core.jobs.registry import About, about_key
+from tenure.core.jobs.registry import PREFIX, About, JobState, about_key, open_runs, state_of
 from tenure.core.jobs.runs import (
     RESULT_MAX_BYTES,
     Doubt,
@@ -23,14 +23,17 @@ from tenure.core.jobs.runs import (
     as_json,
     version_of,
 )
+from tenure.core.jobs.schedules import Control, RunLog, change_control, log_key, token_of
 from tenure.core.runtime.steps import settled, without_loop
-from tenure.core.schedule_records import Control, change_control
+from tenure.core.values import Record
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 # A job registers a moment after ``start`` has returned.
 REGISTERING_S: Final = (0.02, 0.08, 0.2, 0.7)
+# A schedule's run is written down a moment before its function is called. ``pause`` gives such a run this long to get going.
+STARTING_S: Final = 0.25
 # How long ``retry`` waits for a process that only looks at the run.
 LEASE_WAIT_S: Final = 2.0
 
@@ -41,6 +44,21 @@ class AsyncJobs:
     def __init__(self, coordinator: Any) -> None:
         self._coordinator = coordinator
         self._store = Store(coordinator)
+
+    async def names(self, prefix: str = "") -> list[str]:
+        """All jobs and schedules that have registered, sorted. That includes the entries of Celery beat and APScheduler."""
+        return sorted(about.name for _, about in await self._store.all(About, PREFIX) if about.name.startswith(prefix))
+
+    async def state(self, name: str) -> JobState:
+        """Its times, its next run, its last runs, their progress and the last error. Raises as ``pause``."""
+        return await state_of(self._store, await self._about(name))
+
+    async def run(self, name: str, id: str) -> RunState:
+        """One run of a job, open or ended. Raises UsageError if it is not known."""
+        found = await Ledger(self._coordinator, name).state(id)
+        if found is None:
+            raise UsageError(f"job {name!r} has no run {id!r}", "it has ended long ago, or was never submitted")
+        return found
 
     async def runs(self, name: str | None = None, *, state: State | None = None) -> Iterator[RunState]:
         """The open runs of one job or of all, oldest first.
@@ -56,7 +74,7 @@ class AsyncJobs:
         found: list[RunState] = []
         for each in sorted(set(listed)):
             ledger = Ledger(self._coordinator, each)
-            found += await (_ended_runs(ledger) if kind == "done" else _open_runs(ledger))
+            found += await _ended_runs(ledger) if kind == "done" else [run.shown(each) for run in await open_runs(ledger)]
         return (run for run in found if state in (None, run.state))
 
     async def resolve(
@@ -93,7 +111,10 @@ class AsyncJobs:
             raise VersionConflictError(f"run {id!r} has an answer already: {answer}, from a {stands.by}", "that answer stands")
 
     async def twice(self, name: str | None = None) -> list[Doubt]:
-        """The calls that may have happened twice, oldest first. A sender lists its call here if it wakes up and was overruled."""
+        """The calls that may have happened twice, oldest first. A sender lists its call here if it wakes up and was overruled.
+
+        A call stays on this list for as long as ``JobOptions.keep`` says.
+        """
         found = await self._store.all(Suspect, "job/twice/" if name is None else f"job/twice/{job_name(name)}/")
         return sorted((suspect.shown() for _, suspect in found), key=lambda doubt: doubt.sent)
 
@@ -146,12 +167,17 @@ class AsyncJobs:
             UsageError: nobody has registered this name.
         """
         lowest = None if below is None else version_of(below, "below")
-        await self._about(name)
+        about = await self._about(name)
+        if lowest is not None and about.kind != "job":
+            raise UsageError(f"{name!r} has no versions: its kind is {about.kind}", "leave below out")
 
         def paused(control: Control, *_: object) -> Control:
             return replace(control, paused=True) if lowest is None else replace(control, below=lowest)
 
         await change_control(self._store, name, paused)
+        if about.kind == "schedule":
+            runs = RunLog.read(name, await self._store.get(log_key(name))).runs
+            await self._store.sleep(STARTING_S if runs and runs[0].outcome == "running" else 0.0)
 
     async def resume(self, name: str) -> None:
         """End every pause. The next scheduled run is for the first time after now. Raises as ``pause``."""
@@ -161,6 +187,24 @@ class AsyncJobs:
             return replace(control, paused=False, below=0, resumed_ms=now_ms if control.paused else control.resumed_ms)
 
         await change_control(self._store, name, resumed)
+
+    async def run_now(self, name: str) -> None:
+        """Ask for one run, even during a pause. One of the processes that have the job begins within five seconds.
+
+        If a run is under way, the new one follows it. If no process has the job, the first one to start it runs at once. If you ask again
+        before the run begins, there is still one run. Raises as ``pause``, and for a job without times.
+        """
+        if (await self._about(name)).times is None:
+            raise UsageError(f"job {name!r} has no times", "submit a run with an id instead")
+
+        def requested(control: Control, newest: Record | None, now_ms: int) -> Control:
+            if control.requests(name, newest):
+                # Written again, so it no longer counts as a request from a backup.
+                return control
+            # A job names the run after this time, or the millisecond after it.
+            return replace(control, run_after=token_of(newest), requested_ms=max(now_ms, control.requested_ms + 2))
+
+        await change_control(self._store, name, requested)
 
     async def _about(self, name: str) -> About:
         for pause in (0.0, *REGISTERING_S):
@@ -177,15 +221,6 @@ async def _existing(ledger: Ledger, id: str) -> RunRecord:
     return run
 
 
-async def _open_runs(ledger: Ledger) -> list[RunState]:
-    runs = await ledger.open_runs()
-    if running := [run for run in runs if run.state == "running"]:
-        held = {lease.name async for lease in ledger.rows(ledger.coordinator.leases(f"job/{ledger.name}/"))}
-        for run in running:
-            run.state = "running" if ledger.lease_name(run.id) in held else "ready"
-    return [run.shown(ledger.name) for run in runs]
-
-
 async def _ended_runs(ledger: Ledger) -> list[RunState]:
     markers = sorted((marker for _, marker in await ledger.all(Marker, ledger.prefix("done"))), key=lambda marker: marker.at)
     return [marker.shown(ledger.name) for marker in markers]
@@ -200,11 +235,14 @@ def _blocking(verb: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ca
 
 
 class Jobs:
-    """``coordinator.jobs``: the jobs of all processes. Besides the errors that a verb names, it may raise those of ``Records``."""
+    """``coordinator.jobs``: the jobs and schedules of all processes. Each verb may also raise the errors of ``Records``."""
 
     def __init__(self, coordinator: Any) -> None:
         self._steps = AsyncJobs(coordinator)
 
+    names = _blocking(AsyncJobs.names)
+    state = _blocking(AsyncJobs.state)
+    run = _blocking(AsyncJobs.run)
     runs = _blocking(AsyncJobs.runs)
     resolve = _blocking(AsyncJobs.resolve)
     twice = _blocking(AsyncJobs.twice)
@@ -212,3 +250,4 @@ class Jobs:
     cancel = _blocking(AsyncJobs.cancel)
     pause = _blocking(AsyncJobs.pause)
     resume = _blocking(AsyncJobs.resume)
+    run_now = _blocking(AsyncJobs.run_now)

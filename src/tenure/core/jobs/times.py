@@ -129,11 +129,9 @@ class Plan:
             raise UsageError("a schedule needs either every= or cron=", "give one of them")
         if catch_up not in get_args(CatchUp):
             raise UsageError(f"catch_up={catch_up!r} is not known", 'give "latest", "none" or "all"')
-        self._ticks: Every | Cron = (
-            Every(arguments.duration_ms(every, "every", SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS))
-            if every is not None
-            else Cron(cron, zone)
-        )
+        self.every_ms = None if every is None else arguments.duration_ms(every, "every", SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS)
+        self._ticks: Every | Cron = Cron(cron, zone) if self.every_ms is None else Every(self.every_ms)
+        self.cron = None if cron is None else str(cron)
         self._jitter_ms = arguments.duration_ms(jitter, "jitter", 0, SCHEDULE_JITTER_MAX_MS)
         self._catch_up = catch_up
         self.zone = zone
@@ -146,6 +144,10 @@ class Plan:
         """Start now. Earlier times were missed only if a record, or ``since_ms``, says that other processes were at work then."""
         self._asleep = self._until = now_ms
         self._since = now_ms if since_ms is None else min(since_ms, now_ms)
+
+    def after(self, at_ms: int) -> int:
+        """Return the first time after ``at_ms``."""
+        return self._ticks.after(at_ms)
 
     def due(self, last_ms: int | None, now_ms: int, *since_ms: int) -> int | None:
         """Return the time to run for, or None.
