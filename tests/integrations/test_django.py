@@ -292,7 +292,7 @@ from shop.schedules import count
 
 call_command("migrate", run_syncdb=True, verbosity=0)
 with transaction.atomic():
-    Stock.objects.bulk_create(Stock(pk=pk) for pk in (1, 2, 3))
+    Stock.objects.bulk_create(Stock(pk=pk, amount=0) for pk in (1, 2, 3))
     count.run("here")
 start_schedules()
 count.submit("worker")

@@ -132,12 +132,14 @@ def test_a_lease_that_is_lost_while_the_mark_is_written_is_not_begun_with(
 
     def late_put(*args: Any, **kwargs: Any) -> Any:
         record = put(*args, **kwargs)
-        lose()
+        if record.token:
+            lose()
         return record
 
     async def late_async_put(*args: Any, **kwargs: Any) -> Any:
         record = await aput(*args, **kwargs)
-        await asyncio.to_thread(lose)
+        if record.token:
+            await asyncio.to_thread(lose)
         return record
 
     monkeypatch.setattr(Records, "put", late_put)

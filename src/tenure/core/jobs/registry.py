@@ -136,7 +136,7 @@ def _as_it_went(submitted: ScheduledRun, run: RunRecord | Marker | None) -> Sche
         return replace(submitted, ended=None, outcome="unknown")
     began = submitted.began if run.began is None else at(round(run.began * 1000))
     ended = at(round(run.at * 1000)) if isinstance(run, Marker) else None
-    return ScheduledRun(submitted.due, began, ended, "completed" if run.state == "done" else run.state, run.node_id, run.token)
+    return ScheduledRun(submitted.due, began, ended, "completed" if run.state == "done" else run.state, run.node_id or "", run.token or 0)
 
 
 async def _schedule_runs(store: Store, name: str, record: Record | None) -> tuple[Record | None, tuple[ScheduledRun, ...]]:

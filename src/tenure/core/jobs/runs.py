@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timezone
 from typing import Any, Final, Literal, TypeVar
 
@@ -18,7 +18,6 @@ FORMAT: Final = 1
 RESULT_MAX_BYTES: Final = 4096
 ERROR_MAX_CHARACTERS: Final = 300
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
-_RECORD_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), default=vars)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +133,8 @@ class RunRecord:
     aside: RunRecord | None = None
     misses: int = 0
     began: float | None = None
-    node_id: str = ""
-    token: int = 0
+    node_id: str | None = None
+    token: int | None = None
 
     def __post_init__(self) -> None:
         # JSON gives mappings.
@@ -188,12 +187,14 @@ class Marker:
     parent: str | None = None
     after: Item | None = None
     began: float | None = None
-    node_id: str = ""
-    token: int = 0
+    node_id: str | None = None
+    token: int | None = None
 
     @classmethod
     def of(cls, run: RunRecord, state: State, now: float) -> Marker:
-        return cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after, run.began, run.node_id, run.token)
+        marker = cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after)
+        # There may be very many of those that no schedule shows.
+        return marker if run.due_ms is None else replace(marker, began=run.began, node_id=run.node_id, token=run.token)
 
     def ends(self, run: RunRecord) -> bool:
         """Whether ``run`` must not go on. An item of a new loop is not ended by the same item of an earlier one."""
@@ -222,7 +223,11 @@ class Suspect:
 
 def encode(value: object) -> bytes:
     """The bytes of a record that holds one of this module's classes."""
-    return _RECORD_ENCODER.encode({"format": FORMAT, **vars(value)}).encode()
+    return json.dumps({"format": FORMAT, **_given(value)}, separators=(",", ":"), default=_given).encode()
+
+
+def _given(value: object) -> dict[str, Any]:
+    return {name: found for name, found in vars(value).items() if found is not None}
 
 
 def decode(kind: type[T], key: str, data: bytes) -> T:
