@@ -113,7 +113,7 @@ class StoreBackend(Backend):
         return self._holding.release(lease, outcome)
 
     def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]:
-        rule = functools.partial(self._rules.revoke, name.decode(), slot, force, self.documents.new_id(), set())
+        rule = functools.partial(self._rules.revoke, name.decode(), slot, force, self.documents.new_id())
         return self.task(f"revoke {name.decode()!r}", lambda _: rule(), timeout_s)
 
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:

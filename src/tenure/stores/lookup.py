@@ -94,8 +94,8 @@ def find(url: str, namespace: str | None = None) -> Target:
     if own.get("clocks", "both") not in ("both", "none"):
         raise UsageError(f"clocks={own['clocks']} is not known", "give clocks=both or clocks=none")
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
-    shown = f"{scheme}://{rest.rpartition('@')[2]}" if "@" in rest else rest
-    shown = shown.partition("?")[0] if "@" in base or "@" not in rest else f"{scheme}:"
+    # After a question mark, an @ may end a password that is not percent-encoded, or lie inside one.
+    shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
     return Target(rest, shown, _provider(scheme), namespace, _grace_s(own.get("grace")), own.get("clocks") != "none")
 
 

@@ -19,6 +19,7 @@ from tenure.stores.rules.names import EVERYBODY, NAMES, Names, check_room, happe
 
 RECORDS: Final = "r/"
 LINE_MAX: Final = 100
+REVOCATIONS_KEPT: Final = 4
 # A grant that is confirmed later is given back. Its swap may have created a document that was used and swept meanwhile.
 CONFIRM_S: Final = 60.0
 _COUNTERS: Final = {Outcome.COMPLETED: "completed", Outcome.FAILED: "failed", Outcome.LOST: "failed"}
@@ -324,25 +325,24 @@ class LeaseRules:
 
         return (yield from self.documents.change(NAMES + hold.name, edit)).value
 
-    def revoke(self, name: str, slot: int | None, force: bool, revocation: str, chosen: set[int]) -> Rule[int]:
-        """End leases as an operator. ``chosen`` keeps the tokens of the last swap, so that a repetition spares their successors."""
+    def revoke(self, name: str, slot: int | None, force: bool, revocation: str) -> Rule[int]:
+        """End leases as an operator. The document keeps the id ``revocation``, so that a repetition spares their successors."""
 
         def edit(draft: Draft) -> int:
             body = draft.body
             if revocation in body.get("revocations", ()):
-                return len(chosen)
+                return int(body["revocations"][revocation])
             self.names.tidy(body)
             live = [each for each in body.get("holders", ()) if slot in (None, each["slot"]) and "ended" not in each]
             found = [each for each in live if force or "revoked" not in each]
-            chosen.clear()
             for entry in found:
-                chosen.add(entry["token"])
                 entry["revoked"] = True
                 self.names.tell(body, "revoked", entry, "forced" if force else "marked")
                 if force:
                     self.names.drop(body, entry)
             if found:
-                body["revocations"], draft.wake = [*body.get("revocations", ())[-3:], revocation], EVERYBODY
+                body["revocations"] = dict([*body.get("revocations", {}).items(), (revocation, len(found))][-REVOCATIONS_KEPT:])
+                draft.wake = EVERYBODY
             return len(found)
 
         return (yield from self.documents.change(NAMES + name, edit)).value

@@ -6,6 +6,7 @@
 ``unsettled``: the record and the token of each write that a former holder may still make.
 ``line``: the waiters, each with ``id`` and ``node``. ``turn``: a stamp, within which the first must answer.
 ``candidates``, ``revision``, ``claimed``, ``elected``: see ``candidates.py``.
+``revocations``: the newest ones, each with the number of leases that it ended.
 ``events``: the newest ones. ``forgot``: the number of the last event that was dropped.
 """
 

@@ -1,0 +1,203 @@
+"""What only happens on a store: lost answers, damaged documents, dead waiters, sweeping, and passwords in URLs."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import itertools
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.errors import ProtocolError
+from tenure.stores import Document, Seen, lookup
+from tenure.stores.backend import StoreBackend
+from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.rules import sweep
+from tenure.stores.rules.documents import Draft, Rule
+from tenure.types import LeaseEvent, WatchGap
+from tests.support import eventually
+
+_urls = (f"memory://backend-{number}" for number in itertools.count())
+_swap = MemoryStore.swap
+
+
+@pytest.fixture
+def url() -> str:
+    return next(_urls)
+
+
+@pytest.fixture
+def coordinator(url: str) -> Iterator[tenure.Coordinator]:
+    opened = tenure.connect(url, timeout=3)
+    yield opened
+    opened.close(limit=0)
+
+
+def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
+    lease = coordinator.acquire(name, **options)
+    assert lease is not None
+    return lease
+
+
+def run(coordinator: tenure.Coordinator, rule: Callable[[StoreBackend], Rule[Any]]) -> Any:
+    backend = coordinator._backend
+    assert isinstance(backend, StoreBackend)
+    return backend.run(backend.task("test", lambda _: rule(backend), 5.0))
+
+
+def lose_next_answer(monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None) -> None:
+    """The next swap of such a key happens, and then its connection breaks."""
+
+    def swap(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+        answer = _swap(store, key, *rest)
+        if answer[0] and key.startswith(prefix):
+            monkeypatch.setattr(MemoryStore, "swap", _swap)
+            meanwhile()
+            raise ConnectionResetError
+        return answer
+
+    monkeypatch.setattr(MemoryStore, "swap", swap)
+
+
+def test_lost_answer_of_a_grant_is_settled(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    lose_next_answer(monkeypatch, "n/")
+    lease = held(coordinator)
+    assert [period.token for period in coordinator.lease_history("job")] == [lease.token]
+
+
+def test_repeated_release_and_revocation_spare_the_successor(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tenure.connect(url) as other:
+        first, successors = held(coordinator), []
+        lose_next_answer(monkeypatch, "n/", lambda: successors.append(held(other)))
+        assert first.release()
+        successors[0].verify()
+        lose_next_answer(monkeypatch, "n/", lambda: successors.append(held(other)))
+        assert coordinator.revoke("job", force=True) == 1
+        assert successors[1].release()
+
+
+def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with tenure.connect(url) as other:
+        lose_next_answer(monkeypatch, "r/", lambda: other.records.put("key", b"later"))
+        assert coordinator.records.put("key", b"first", expected_version=0).value == b"first"
+        lose_next_answer(monkeypatch, "r/", lambda: [other.records.put("key", b"later") for _ in range(8)])
+        with pytest.raises(tenure.Indeterminate):
+            coordinator.records.put("key", b"second")
+        assert [record.value for _, record in other.records.list()] == [b"later"]
+
+
+def test_grant_that_its_caller_never_heard_of_is_taken_back(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> Any:
+        raise ConnectionResetError
+
+    with monkeypatch.context() as outage:
+        lose_next_answer(outage, "n/", lambda: outage.setattr(MemoryStore, "swap", refuse))
+        with pytest.raises(tenure.Indeterminate):
+            coordinator.acquire("job", timeout=0.2)
+    eventually(lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the name is free")
+
+
+@pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])
+def test_unreadable_document_fails_its_name_alone_and_stays(
+    coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str
+) -> None:
+    held(coordinator).release()
+    store = lookup.find(url).store()
+    seen = store.read("n/job", 1.0)
+    value = value or (seen.value or b"").replace(b'"token":', b'"token":1')
+    store.swap("n/job", seen.version, Document("edited", value), 1.0)
+    with pytest.raises(ProtocolError, match=f"n/job.*{message}"):
+        coordinator.acquire("job")
+    held(coordinator, "other")
+    assert [info.name for info in coordinator.leases()] == ["other"]
+    assert store.read("n/job", 1.0).value == value
+
+
+def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coordinator) -> None:
+    def edit(draft: Draft) -> None:
+        draft.body["line"] = [{"id": f"dead-{number}", "node": "dead"} for number in range(5)]
+
+    run(coordinator, lambda backend: backend.documents.change("n/job", edit))
+    assert coordinator.acquire("job", wait_time=0) is not None
+
+
+def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator: tenure.Coordinator, url: str) -> None:
+    def take(way: tenure.Coordinator, names: str) -> None:
+        for _ in range(20):
+            leases = way.acquire_all(list(names), wait_time=20)
+            assert leases is not None
+            leases.release()
+
+    with tenure.connect(url) as other, ThreadPoolExecutor(2) as threads:
+        list(threads.map(take, (coordinator, other), ("ab", "ba")))
+
+
+def test_sweep_deletes_only_what_is_over(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    free, dead = held(coordinator, "free"), held(coordinator, "dead", lease_time=0.1)
+    held(coordinator, "held")
+    free.release()
+    for key in ("kept", "deleted"):
+        coordinator.records.put(key, b"")
+    coordinator.records.delete("deleted")
+    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has run out")
+    store = lookup.find(url).store()
+    run(coordinator, lambda backend: sweep.sweep(backend._rules))
+    assert len(store.scan("", None, 1.0)[0]) == 6
+    monkeypatch.setattr(sweep, "IDLE_S", -1.0)
+    run(coordinator, lambda backend: sweep.sweep(backend._rules))
+    assert sorted(store.scan("", None, 1.0)[0]) == ["n/held", "r/kept", "swept"]
+    assert held(coordinator, "free").token > free.token
+
+
+def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenure.Coordinator) -> None:
+    with coordinator.watch() as watch:
+        held(coordinator, lease_time=0.1)
+        assert [event.kind for event in (watch.next(5), watch.next(5)) if isinstance(event, LeaseEvent)] == ["granted", "expired"]
+        for _ in range(9):
+            held(coordinator).release()
+        assert isinstance(watch.next(5), WatchGap)
+
+
+def test_namespaces_keep_applications_apart(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_CONNECT", f"{url}?namespace=shop")
+    with tenure.connect() as shop, tenure.connect(url, namespace="shop") as same, tenure.connect(url) as other, held(shop), held(other):
+        assert same.acquire("job") is None
+
+
+def test_provider_is_found_by_its_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
+    point = importlib.metadata.EntryPoint("mine", f"{MemoryStore.__module__}:MemoryStore", lookup.ENTRY_POINTS)
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda group: importlib.metadata.EntryPoints([point]).select(group=group))
+    assert lookup.find("mine+driver://host").provider is MemoryStore
+    with pytest.raises(tenure.UsageError, match=r"no store is known for other:.*mine"):
+        tenure.connect("other://host")
+
+
+def test_node_that_is_named_like_a_store_is_no_url() -> None:
+    assert not any(map(lookup.is_url, ("redis:7101", "redis:7101,etcd:7101", "unix:/run/tenure.sock")))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f"{scheme}://app:{word}@127.0.0.1:1/0" for scheme in ("postgresql", "redis") for word in ("horse", "a@horse", "horse/x?y")),
+        "postgresql://app:horse%zz@127.0.0.1:1/0",
+        "postgresql://app@127.0.0.1:1/0?password=a@horse",
+        "jdbc:postgresql://127.0.0.1/db?password=horse",
+        "host=127.0.0.1 password=horse",
+        "nosuch://app:horse@127.0.0.1",
+    ],
+)
+def test_password_is_in_no_error_and_no_log(text: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def quote(host: str, *_: object, **__: object) -> Any:
+        raise OSError(f"cannot resolve {host}")
+
+    monkeypatch.setattr("socket.getaddrinfo", quote)
+    with caplog.at_level("DEBUG", "tenure"), pytest.raises(tenure.CoordinationError) as raised:
+        tenure.connect(text, timeout=0.1)
+    assert "horse" not in "".join(traceback.format_exception(raised.value)) + caplog.text

@@ -1,0 +1,75 @@
+"""The command line, the page and forked workers on a store."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tests.support import eventually
+from tests.web.support import VIEWER, serving
+
+TENURE = [sys.executable, "-m", "tenure"]
+
+
+@pytest.fixture
+def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv("TENURE_CONNECT", f"sqlite:///{tmp_path}/leases.db")
+    return f"sqlite:///{tmp_path}/leases.db"
+
+
+def command(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*TENURE, *words], capture_output=True, text=True, check=False)
+
+
+def test_locked_command_is_listed_and_ends_when_it_is_revoked(url: str) -> None:
+    with tenure.connect() as coordinator, subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "3", "--", "sleep", "30"]) as lock:
+        eventually(lambda: coordinator.state("job").status == "held", 20.0, "the command runs")
+        assert [lease["name"] for lease in json.loads(command("leases", "--json").stdout)["leases"]] == ["job"]
+        assert command("revoke", "job").returncode == 0
+        assert lock.wait(20) != 0
+        assert coordinator.state("job").status == "free"
+
+
+def test_once_runs_its_command_once(url: str) -> None:
+    assert [command("once", "schema", "--", "echo", "ran").stdout for _ in range(2)] == ["ran\n", ""]
+
+
+def test_command_for_raft_nodes_says_so(url: str) -> None:
+    refused = command("status")
+    assert (refused.returncode, "needs the addresses of raft nodes" in refused.stderr) == (2, True)
+
+
+def test_page_shows_leases_and_promises(url: str) -> None:
+    httpx = pytest.importorskip("httpx")
+    pytest.importorskip("starlette")
+    with tenure.connect() as coordinator, serving(coordinator) as address, tenure.LeaderElector(coordinator).leading("job"):
+        assert httpx.get(f"{address}/readyz").json() == {"ready": True}
+        overview = httpx.get(f"{address}/api/overview", auth=VIEWER).json()
+        assert (overview["store"], overview["leases"], overview["promises"]) == ("sqlite", 1, coordinator.promises.sentences())
+        assert len(httpx.get(f"{address}/api/name?name=job", auth=VIEWER).json()["history"]) == 1
+
+
+@pytest.mark.long
+def test_bench_is_gentle(url: str) -> None:
+    assert len(json.loads(command("bench", "--json").stdout)["stages"]) == 1
+
+
+FORKS = """
+import os, tenure
+coordinator = tenure.connect()
+with coordinator.acquire("parent", auto_extend=True) as lease:
+    if os.fork() == 0:
+        fine = lease.lost.is_set() and coordinator.acquire("parent") is None and coordinator.acquire("child").release()
+        os._exit(not fine)
+    assert os.wait()[1] == 0
+    lease.verify()
+"""
+
+
+def test_forked_child_is_a_client_of_its_own(url: str) -> None:
+    subprocess.run([sys.executable, "-c", FORKS], check=True)
