@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trustme
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason
@@ -69,6 +70,25 @@ def test_first_lease_waits_and_says_so_unless_init_has_run(server: Redis, caplog
         assert coordinator.acquire("job", lease_time=0.1, timeout=0.5)
     with pytest.raises(tenure.UsageError, match="grace=30, and this process has grace=5"):
         tenure.connect(f"{url}&grace=5")
+
+
+def test_grace_period_is_watched_only_once_without_clocks(server: Redis) -> None:
+    url = f"{server.url}?grace=0.5&clocks=none&namespace=watched"
+    with tenure.connect(url) as first, tenure.connect(url) as later:
+        eventually(first.ready, 5.0, "the grace period is over")
+        assert later.ready()
+
+
+def test_tls_checks_the_certificate(tmp_path: Path) -> None:
+    authority, (port,) = trustme.CA(), free_ports(1)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own.pem")
+    files = (f"tls-cert-file {tmp_path}/own.pem", f"tls-key-file {tmp_path}/own.pem")
+    with Redis(f"tls-port {port}", "tls-auth-clients no", *files).running():
+        with tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_ca_certs={tmp_path}/ca.pem") as coordinator:
+            assert coordinator.records.put("key", bytes(65536)) == coordinator.records.get("key")
+        with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
+            tenure.connect(f"rediss://127.0.0.1:{port}?grace=0", timeout=1)
 
 
 def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:

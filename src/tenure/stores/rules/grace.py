@@ -66,6 +66,9 @@ class Grace:
             began = 0.0 if first else self._documents.store_time()
             root.update(self._documents.stamp(0.0 if first else self.grace_s), lost=bool(root), began=began)
             root.update(epoch=epoch, grace=self.grace_s)
+        elif root["for"] and self._documents.left(root) <= 0:
+            # Later processes need neither watch the period again, nor have a right clock.
+            root.update(self._documents.stamp(0.0))
 
     def skip(self) -> Rule[None]:
         """Take an operator's word that nobody holds a lease: set ``grace``, and end the period of a store that looks new."""
