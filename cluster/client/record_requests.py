@@ -42,7 +42,7 @@ class WriteRequest(VerbRequest):
         status = reply[0]
         name, token, expected = self._writer
         if status == Status.FENCED and type(reply[1]) is bytes:
-            return fenced_error(self.about, reply[1].decode("ascii"), name.decode("ascii"), token)
+            return fenced_error(self.about, reply[1].decode("ascii"), name.decode("ascii"), token, expected)
         if status == Status.VERSION_DIFFERS:
             return version_error(self.about, expected, replies.number(reply, 1))
         if status == Status.FORGOTTEN:

@@ -36,7 +36,7 @@ class RecordPage:
 class RecordListing:
     """A listing of records.
 
-    Each raft leader has an order of its own. So under a new one the listing starts again.
+    A raft leader may have an order of its own. So under a new one the listing starts again.
 
     Attributes:
         known: every write up to this version is in the listing.

@@ -14,7 +14,7 @@ The class below is the only thing that Python sees. Everything behind it works o
     table/table.pxi       the table and its limits    table/restore.pxi     the state out of bytes
     table/replies.pxi     replies into bytes          table/queries.pxi     reads that change nothing
     table/leases.pxi      leases and sessions         table/terms.pxi       what leases of one caller share
-    table/records.pxi     records and their writers   table/listing.pxi     leases in the order of names
+    table/records.pxi     records and their writers   table/listing.pxi     leases and records, sorted
 
 Invariants I1 to I7 of ``docs/architecture.md`` are cited where they are kept.
 """
@@ -364,7 +364,7 @@ cdef class LeaseTable:
         return lease_page(&self.table, &start, text_of(after_name), after_slot, max(limit, 1), later(now_ms, self.table.time_ms))
 
     def scan_records(self, bytes prefix not None, bytes after_key not None, size_t limit, size_t bytes_max):
-        """One page of records. A record that stays during a whole listing is in exactly one page, also if it is written meanwhile.
+        """One page of records, by key. A record that stays during a whole listing is in exactly one page, also if it is written meanwhile.
 
         Args:
             prefix: only keys that begin with it.
@@ -373,13 +373,9 @@ cdef class LeaseTable:
 
         Returns:
             ``[(key, name, version, token, value), …]``, and where the next page continues; None: this was the last. There may be no rows and
-            a next page.
+            a next page. It continues at the same place while the table sorts its records, SORT_LOOKS of them with each call.
 
-        Cost: linear in the rows, or in PAGE_LOOKS keys if most of them have another prefix.
+        Cost: linear in the rows. The table keeps the order once it has sorted the records.
         """
         cdef Text start = text_of(prefix)
-        cdef Text key = text_of(after_key)
-        key.hash = 0
-        if key.size:
-            hash_name(&self.table, &key)
-        return record_page(&self.table, &start, &key, limit, bytes_max)
+        return record_page(&self.table, &start, text_of(after_key), limit, bytes_max)

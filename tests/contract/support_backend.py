@@ -187,7 +187,7 @@ class PlainBackend(Backend):
             key, value, lease, expected = write
             found, bound = self._records.get(key, (None, b""))
             if (bound and (lease is None or lease.name != bound)) or (lease and not self._slot_of(lease)):
-                raise fenced_error(key.decode(), bound.decode(), lease.shown if lease else "", lease.token if lease else 0)
+                raise fenced_error(key.decode(), bound.decode(), lease.shown if lease else "", lease.token if lease else 0, expected)
             if expected not in (None, found.version if found else 0):
                 raise version_error(key.decode(), expected or 0, found.version if found else 0)
             if value is None:

@@ -100,6 +100,21 @@ def test_a_write_that_expects_another_version_changes_nothing(ways: Coordinators
         form.record(ways.other, "put", name, b"4", expected_version=first.version)
 
 
+def test_creating_a_record_that_a_holder_has_written_is_a_version_conflict(ways: Coordinators, form: Form, name: str) -> None:
+    lease, stranger = form.acquire(ways.one, name), form.acquire(ways.other, f"{name}/other")
+    first = form.record(ways.one, "put", name, b"first", lease=lease)
+    for writer in (None, stranger):
+        with pytest.raises(VersionConflictError, match="expected not to exist"):
+            form.record(ways.other, "put", name, b"second", lease=writer, expected_version=0)
+    with pytest.raises(FencedError):
+        form.record(ways.other, "put", name, b"second", expected_version=first.version)
+    form.on(lease, "release")
+    form.on(stranger, "release")
+    with pytest.raises(FencedError):
+        form.record(ways.one, "put", name, b"late", lease=lease, expected_version=0)
+    assert form.record(ways.other, "get", name) == first
+
+
 @pytest.mark.shows("I10")
 def test_every_holder_of_a_group_writes(ways: Coordinators, form: Form, name: str) -> None:
     leases = [form.acquire(way, name, max_leaders=2) for way in (ways.one, ways.other)]

@@ -197,6 +197,28 @@ def test_a_record_that_stays_is_listed_once_also_if_it_is_written_meanwhile(seed
     assert [row[1:] for row in whole] == [table.record(row[0]) for row in whole]
 
 
+def test_listing_of_records_costs_its_rows_once_they_are_sorted() -> None:
+    table = LeaseTable()
+    client = TableClient(table)
+    others = [b"%s/%d" % (kind, i) for kind in (b"done", b"twice") for i in range(10_000)]
+    client.all(*[[14, ident(i), key, b"", b"", 0, None, None] for i, key in enumerate([*others, b"open/b", b"open/c"])])
+
+    def listing() -> tuple[list[bytes], int]:
+        for calls in itertools.count(1):
+            rows, following = table.scan_records(b"open/", b"", 1_000, 1 << 20)
+            if following is None:
+                return [row[0] for row in rows], calls
+            assert (rows, following, calls <= 80) == ([], b"", True)
+        raise AssertionError
+
+    assert listing() == ([b"open/b", b"open/c"], 80)
+    client.all([14, ident(30_000), b"open/a", b"", b"", 0, None, None], [15, ident(30_001), b"open/b", b"", 0, None, None])
+    assert listing() == ([b"open/a", b"open/c"], 1)
+    # The order is dropped when most of its leaves are nearly empty.
+    client.all(*[[15, ident(40_000 + i), key, b"", 0, None, None] for i, key in enumerate(sorted(others)) if i % 100])
+    assert listing() == ([b"open/a", b"open/c"], 1)
+
+
 @pytest.mark.parametrize("limit", [0, -1, -(2**63)])
 def test_a_page_has_at_least_one_row(table: LeaseTable, client: TableClient, limit: int) -> None:
     client.all(acquire(b"a", 1), acquire(b"b", 1))

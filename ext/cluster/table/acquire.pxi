@@ -139,7 +139,7 @@ cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t ses
     t.lease_count += 1
     t.text_bytes += text_bytes_of(&t.arena, l)
     take_slot(t, ref, name)
-    list_lease(t, ref)
+    enlist(t, &t.listing, ref)
     if session:
         join_session(t, ref, session)
     else:

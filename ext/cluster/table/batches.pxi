@@ -106,6 +106,6 @@ cdef void apply_batch(Table *t, const uint8_t *batch, size_t size) noexcept nogi
         return
     if t.time_ms < h.stamp_ms <= STAMP_MAX_MS:
         t.time_ms = h.stamp_ms
-    drop_stale_listing(t)
+    drop_stale_listings(t)
     sweep(t)
     operate_all(t, h.count, &c)

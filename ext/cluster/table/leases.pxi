@@ -217,7 +217,7 @@ cdef inline void add_deadline(Table *t, uint32_t ref) noexcept nogil:
 
 cdef inline void free_lease(Table *t, uint32_t ref) noexcept nogil:
     cdef Lease *l = lease_at(&t.arena, ref)
-    unlist_lease(t, ref)
+    unlist(t, &t.listing, ref)
     t.lease_count -= 1
     t.text_bytes -= text_bytes_of(&t.arena, l)
     give_terms(t, l.terms)

@@ -1,22 +1,22 @@
-# The leases in the order of name and slot, for listings. Included by _table.pyx.
+# The leases in the order of name and slot, and the records in the order of their keys, for listings. Included by _table.pyx.
 #
 # Keeping this order would cost each grant more than the grant itself. So it exists only on a node that is asked for listings. The first pages
-# build it in steps, grants and ends keep it right, and it goes a minute after the last page. It is no part of the state: to drop it is always
-# safe.
+# build it in steps, grants and ends keep it right, and it goes a minute after the last page. The order of records stays: it costs only
+# when a key comes or goes. Neither is a part of the state: to drop it is always safe.
 #
 # It is a sorted list of short, sorted lists of references, as in Python's sortedcontainers. No leaf is empty.
 
 
 cdef enum:
-    LEAF_LEASES = 254
+    LEAF_REFS = 254
     SORT_LOOKS = 250  # among millions, each takes 3 to 20 µs
     LISTING_KEPT_MS = 60000
-    LEAF_MEAN_MIN = 8  # leaves never merge: with fewer leases in each, the order is built again
+    LEAF_MEAN_MIN = 8  # leaves never merge: with fewer entries in each, the order is built again
 
 
 cdef struct Leaf:
     uint32_t size
-    uint32_t refs[LEAF_LEASES]
+    uint32_t refs[LEAF_REFS]
 
 
 cdef struct Place:
@@ -24,40 +24,47 @@ cdef struct Place:
     uint32_t at
 
 
-cdef inline bint is_after(const Table *t, uint32_t ref, const Text *name, int64_t slot) noexcept nogil:
-    cdef const Lease *l = lease_at(&t.arena, ref)
-    cdef Text own = name_of(l)
+cdef inline Text text_in(const Table *t, const Listing *x, uint32_t ref) noexcept nogil:
+    return key_at(&t.arena, ref) if x == &t.record_listing else name_at(&t.arena, ref)
+
+
+cdef inline int64_t slot_in(const Table *t, const Listing *x, uint32_t ref) noexcept nogil:
+    return 0 if x == &t.record_listing else lease_at(&t.arena, ref).slot
+
+
+cdef inline bint is_after(const Table *t, const Listing *x, uint32_t ref, const Text *name, int64_t slot) noexcept nogil:
+    cdef Text own = text_in(t, x, ref)
     cdef int order = compare_text(&own, name)
-    return order > 0 or (order == 0 and l.slot > slot)
+    return order > 0 or (order == 0 and slot_in(t, x, ref) > slot)
 
 
-cdef Place place_after(const Table *t, const Text *name, int64_t slot) noexcept nogil:
-    """The place right behind the last lease that is not after this name and slot, in that lease's leaf. (0, 0) if there is no such lease."""
+cdef Place place_after(const Table *t, const Listing *x, const Text *name, int64_t slot) noexcept nogil:
+    """The place right behind the last entry that is not after this name and slot, in that entry's leaf. (0, 0) if there is no such entry."""
     cdef Place p = Place(0, 0)
-    cdef uint32_t end = t.listing.leaf_count
+    cdef uint32_t end = x.leaf_count
     cdef uint32_t middle
     if end == 0:
         return p
     while end - p.leaf > 1:
         middle = (p.leaf + end) // 2
-        if is_after(t, t.listing.leaves[middle].refs[0], name, slot):
+        if is_after(t, x, x.leaves[middle].refs[0], name, slot):
             end = middle
         else:
             p.leaf = middle
-    end = t.listing.leaves[p.leaf].size
+    end = x.leaves[p.leaf].size
     while p.at < end:
         middle = (p.at + end) // 2
-        if is_after(t, t.listing.leaves[p.leaf].refs[middle], name, slot):
+        if is_after(t, x, x.leaves[p.leaf].refs[middle], name, slot):
             end = middle
         else:
             p.at = middle + 1
     return p
 
 
-cdef bint is_listed(const Table *t, uint32_t ref, Place *behind) noexcept nogil:
-    cdef Text name = name_of(lease_at(&t.arena, ref))
-    behind[0] = place_after(t, &name, lease_at(&t.arena, ref).slot)
-    return behind.at != 0 and t.listing.leaves[behind.leaf].refs[behind.at - 1] == ref
+cdef bint is_listed(const Table *t, const Listing *x, uint32_t ref, Place *behind) noexcept nogil:
+    cdef Text name = text_in(t, x, ref)
+    behind[0] = place_after(t, x, &name, slot_in(t, x, ref))
+    return behind.at != 0 and x.leaves[behind.leaf].refs[behind.at - 1] == ref
 
 
 cdef bint add_leaf(Listing *x, uint32_t at) noexcept nogil:
@@ -73,33 +80,31 @@ cdef bint add_leaf(Listing *x, uint32_t at) noexcept nogil:
     x.leaves[at] = leaf
     x.leaf_count += 1
     if at:
-        leaf.size = x.leaves[at - 1].size = LEAF_LEASES // 2
+        leaf.size = x.leaves[at - 1].size = LEAF_REFS // 2
         memcpy(leaf.refs, x.leaves[at - 1].refs + leaf.size, leaf.size * sizeof(uint32_t))
     return True
 
 
-cdef void list_lease(Table *t, uint32_t ref) noexcept nogil:
-    """Put a lease into the order, if that is kept and does not have it. Without memory the order is dropped."""
-    cdef Listing *x = &t.listing
+cdef void enlist(Table *t, Listing *x, uint32_t ref) noexcept nogil:
+    """Put a lease or a record into its order, if that is kept and does not have it. Without memory the order is dropped."""
     cdef Place p
-    if x.until == 0 or is_listed(t, ref, &p):
+    if x.until == 0 or is_listed(t, x, ref, &p):
         return
-    if x.leaf_count == 0 or x.leaves[p.leaf].size == LEAF_LEASES:
+    if x.leaf_count == 0 or x.leaves[p.leaf].size == LEAF_REFS:
         if not add_leaf(x, p.leaf + 1 if x.leaf_count else 0):
             drop_listing(x)
             return
-        is_listed(t, ref, &p)
+        is_listed(t, x, ref, &p)
     cdef Leaf *leaf = x.leaves[p.leaf]
     memmove(leaf.refs + p.at + 1, leaf.refs + p.at, (leaf.size - p.at) * sizeof(uint32_t))
     leaf.refs[p.at] = ref
     leaf.size += 1
 
 
-cdef void unlist_lease(Table *t, uint32_t ref) noexcept nogil:
-    """Call this before a lease is freed."""
-    cdef Listing *x = &t.listing
+cdef void unlist(Table *t, Listing *x, uint32_t ref) noexcept nogil:
+    """Call this before a lease or a record is freed."""
     cdef Place p
-    if x.until == 0 or not is_listed(t, ref, &p):
+    if x.until == 0 or not is_listed(t, x, ref, &p):
         return
     cdef Leaf *leaf = x.leaves[p.leaf]
     memmove(leaf.refs + p.at - 1, leaf.refs + p.at, (leaf.size - p.at) * sizeof(uint32_t))
@@ -118,25 +123,30 @@ cdef void drop_listing(Listing *x) noexcept nogil:
     memset(x, 0, sizeof(Listing))
 
 
-cdef inline void drop_stale_listing(Table *t) noexcept nogil:
-    if t.listing.until and (t.listing.until <= t.time_ms or t.listing.leaf_count > 1 + t.lease_count // LEAF_MEAN_MIN):
-        drop_listing(&t.listing)
+cdef inline void drop_if_stale(const Table *t, Listing *x, uint32_t count) noexcept nogil:
+    if x.until and (x.until <= t.time_ms or x.leaf_count > 1 + count // LEAF_MEAN_MIN):
+        drop_listing(x)
 
 
-cdef int sort_some(Table *t) except -1:
-    """Put the next SORT_LOOKS leases of the index of names into the order, and the rest of the last one's name."""
-    cdef Listing *x = &t.listing
+cdef inline void drop_stale_listings(Table *t) noexcept nogil:
+    drop_if_stale(t, &t.listing, t.lease_count)
+    drop_if_stale(t, &t.record_listing, t.record_count)
+
+
+cdef int sort_some(Table *t, Listing *x) except -1:
+    """Put the next SORT_LOOKS entries of their index into the order, and the other leases of the last one's name."""
+    cdef bint records = x == &t.record_listing
     cdef Text name = Text(&x.last_name[0], x.last_size, x.last_hash)
     cdef uint32_t looks = 0
     cdef uint32_t ref
     while looks <= SORT_LOOKS and not x.whole:
-        ref = next_name(&t.names, &t.arena, name_at, &name)
+        ref = next_name(&t.keys, &t.arena, key_at, &name) if records else next_name(&t.names, &t.arena, name_at, &name)
         x.whole = ref == 0
         while ref:
-            list_lease(t, ref)
+            enlist(t, x, ref)
             if x.until == 0:
-                raise MemoryError("no memory to sort the leases; the table is unchanged")
-            ref = lease_at(&t.arena, ref).sibling
+                raise MemoryError("no memory to sort a listing; the table is unchanged")
+            ref = 0 if records else lease_at(&t.arena, ref).sibling
             looks += 1
     memmove(x.last_name, name.at, name.size)
     x.last_size = name.size
@@ -152,10 +162,10 @@ cdef tuple lease_page(Table *t, const Text *prefix, Text name, int64_t slot, int
     cdef const Lease *l
     cdef list rows = []
     x.until = min(now, <int64_t>STAMP_MAX_MS) + LISTING_KEPT_MS
-    sort_some(t)
+    sort_some(t, x)
     if not x.whole:
         return rows, (bytes_of(&name), slot)
-    cdef Place p = place_after(t, prefix, -1) if compare_text(&name, prefix) < 0 else place_after(t, &name, slot)
+    cdef Place p = place_after(t, x, prefix, -1) if compare_text(&name, prefix) < 0 else place_after(t, x, &name, slot)
     while p.leaf < x.leaf_count:
         if p.at == x.leaves[p.leaf].size:
             p = Place(p.leaf + 1, 0)
@@ -170,5 +180,34 @@ cdef tuple lease_page(Table *t, const Text *prefix, Text name, int64_t slot, int
             rows.append(row_of(t, ref, now))
         name, slot = name_of(l), l.slot
         looks -= 1
+        p.at += 1
+    return rows, None
+
+
+cdef tuple record_page(Table *t, const Text *prefix, Text key, size_t limit, size_t bytes_max):
+    """See ``LeaseTable.scan_records``."""
+    cdef Listing *x = &t.record_listing
+    cdef size_t size = 0
+    cdef const Record *record
+    cdef Text found
+    cdef list rows = []
+    x.until = INT64_MAX
+    sort_some(t, x)
+    if not x.whole:
+        return rows, bytes_of(&key)
+    cdef Place p = place_after(t, x, prefix, -1) if compare_text(&key, prefix) < 0 else place_after(t, x, &key, 0)
+    while p.leaf < x.leaf_count:
+        if p.at == x.leaves[p.leaf].size:
+            p = Place(p.leaf + 1, 0)
+            continue
+        record = record_at(&t.arena, x.leaves[p.leaf].refs[p.at])
+        found = key_of(record.content)
+        if found.size < prefix.size or memcmp(found.at, prefix.at, prefix.size) != 0:
+            break
+        if <size_t>len(rows) >= limit or size >= bytes_max:
+            return rows, bytes_of(&key)
+        key = found
+        rows.append((bytes_of(&key), *fields_of(record)))
+        size += record.content.value_size
         p.at += 1
     return rows, None

@@ -20,7 +20,7 @@ cdef size_t memory_of(const Table *t) noexcept nogil:
            + index_slots(&t.rosters)) * sizeof(Slot)
         + t.record_bytes + t.record_count * content_head()
         + (<size_t>t.deadlines.page_count + t.session_ends.page_count) * sizeof(HeapPage)
-        + t.replies.room + t.events.room + t.listing.leaf_count * sizeof(Leaf)
+        + t.replies.room + t.events.room + (<size_t>t.listing.leaf_count + t.record_listing.leaf_count) * sizeof(Leaf)
     )
 
 
@@ -68,18 +68,16 @@ cdef tuple row_of(const Table *t, uint32_t ref, int64_t now):
     )
 
 
+cdef tuple fields_of(const Record *record):
+    cdef Text name = bound_name_of(record.content)
+    cdef Text value = value_of(record.content)
+    return bytes_of(&name), record.version, record.token, bytes_of(&value)
+
+
 cdef tuple record_of(const Table *t, const Text *key):
     """``(name, version, token, value)`` of a key whose hash is set; None: there is no such record."""
     cdef Slot *slot = find_key(t, key)
-    cdef const Record *record
-    cdef Text name
-    cdef Text value
-    if slot == NULL:
-        return None
-    record = record_at(&t.arena, slot.ref)
-    name = bound_name_of(record.content)
-    value = value_of(record.content)
-    return bytes_of(&name), record.version, record.token, bytes_of(&value)
+    return None if slot == NULL else fields_of(record_at(&t.arena, slot.ref))
 
 
 cdef list rows_of(const Table *t, const Text *name, int64_t now):
@@ -184,23 +182,6 @@ cdef tuple client_page(const Table *t, const uint8_t *key, Text *name):
                 found.append((bytes_of(name), PyBytes_FromStringAndSize(<const char *>l.id, ID_BYTES), l.token))
             ref = l.sibling
     return found, bytes_of(name)
-
-
-cdef tuple record_page(const Table *t, const Text *prefix, Text *key, size_t limit, size_t bytes_max):
-    """See ``LeaseTable.scan_records``."""
-    cdef uint32_t looks = PAGE_LOOKS
-    cdef size_t size = 0
-    cdef list rows = []
-    cdef tuple row
-    while looks and len(rows) < limit and size < bytes_max:
-        looks -= 1
-        if next_name(&t.keys, &t.arena, key_at, key) == 0:
-            return rows, None
-        if key.size >= prefix.size and memcmp(key.at, prefix.at, prefix.size) == 0:
-            row = (bytes_of(key), *record_of(t, key))
-            rows.append(row)
-            size += len(row[4])
-    return rows, bytes_of(key)
 
 
 cdef tuple roster_of(const Table *t, const Text *name, int64_t now):

@@ -163,6 +163,7 @@ cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t versi
     record.token = token
     record.content = content
     index_put(&t.keys, key.hash, ref)
+    enlist(t, &t.record_listing, ref)
     t.record_count += 1
     t.record_bytes += content_bytes(content)
     return True
@@ -173,6 +174,7 @@ cdef void remove_record(Table *t, Slot *slot) noexcept nogil:
     cdef Content *content = record_at(&t.arena, ref).content
     # First, so that no lookup finds a record without its content.
     index_erase(&t.keys, slot)
+    unlist(t, &t.record_listing, ref)
     give_block(&t.arena, ref, sizeof(Record))
     t.record_count -= 1
     t.record_bytes -= content_bytes(content)

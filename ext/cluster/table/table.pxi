@@ -26,7 +26,7 @@ cdef struct Listing:
     int64_t until       # when it is dropped; 0: it is not kept
     Leaf **leaves
     uint32_t leaf_count
-    bint whole          # if not, it has been through the index of names as far as the last name
+    bint whole          # if not, it has been through its index as far as the last name or key
     uint32_t last_hash
     uint32_t last_size
     uint8_t last_name[NAME_MAX_BYTES]
@@ -68,6 +68,7 @@ cdef struct Table:
     Heap deadlines
     Heap session_ends
     Listing listing
+    Listing record_listing
     Buffer replies
     Buffer events
     Saving *savings         # snapshots that are being made
@@ -87,6 +88,7 @@ cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nog
 cdef void drop_table(Table *t) noexcept nogil:
     drop_contents(t)
     drop_listing(&t.listing)
+    drop_listing(&t.record_listing)
     drop_index(&t.keys)
     drop_index(&t.writes)
     drop_index(&t.rosters)

@@ -158,15 +158,18 @@ def lost_error(name: str, token: int, reason: LossReason, known: str) -> LeaseLo
     )
 
 
-def fenced_error(about: str, bound: str, name: str, token: int) -> FencedError:
+def fenced_error(about: str, bound: str, name: str, token: int, expected: int | None = None) -> FencedError | VersionConflictError:
     """The error for a write that a fence refused.
 
     Args:
         about: the verb and the key.
         bound: the name that the record is bound to, or empty.
         name, token: of the writer's lease, or empty and 0.
+        expected: the version that the writer expected. With 0 it only wanted to be first, and another writer was.
     """
     if bound and bound != name:
+        if expected == 0:
+            return VersionConflictError(f"{about}: it was expected not to exist, and a holder of {bound!r} has written it", "read it")
         writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
         return FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
     return FencedError(

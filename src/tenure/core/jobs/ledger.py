@@ -22,7 +22,7 @@ from hashlib import sha256
 from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, FencedError, UsageError, VersionConflictError
+from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.jobs.runs import Intent, Marker, RunRecord, RunState, Step, Verdict, decode, encode
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.steps import settled
@@ -89,11 +89,6 @@ class Store:
         try:
             await self.write(key, value, lease, 0)
         except VersionConflictError:
-            return False
-        except FencedError:
-            if lease is not None:
-                raise
-            # Its holder has written it, so it is bound to a name.
             return False
         return True
 

@@ -58,7 +58,7 @@ class RecordWrite:
                 return self._result(version)
             bound = body.get("name", "")
             if bound and (hold is None or hold.name != bound):
-                raise fenced_error(self.about, bound, hold.name if hold else "", hold.entry["token"] if hold else 0)
+                raise fenced_error(self.about, bound, hold.name if hold else "", hold.entry["token"] if hold else 0, self.expected_version)
             if hold is not None:
                 yield from self._note(rules, hold, bound)
             found = body["version"] if "value" in body else 0
