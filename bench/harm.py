@@ -153,8 +153,15 @@ def _postgres(fault: str) -> Iterator[Scene]:
             if fault == "pooler":
                 yield Scene(other.url, other.url, lambda: None)
                 return
+
+            def promote() -> None:
+                server.stop()
+                other.start()
+                other.ask("SELECT pg_promote()")
+
+            # From here on it lags.
             other.stop()
-            yield Scene(url, other.url, lambda: (server.stop(), other.start(), other.ask("SELECT pg_promote()")))
+            yield Scene(url, other.url, promote)
 
 
 Stage = Callable[[str], contextlib.AbstractContextManager[Scene]]

@@ -79,6 +79,11 @@ def test_grace_period_is_watched_only_once_without_clocks(server: Redis) -> None
         assert later.ready()
 
 
+def test_once_asks_whether_its_command_may_run_again(server: Redis) -> None:
+    refused = command("once", "schema", "--connect", f"{server.url}?grace=0&namespace=once", "--", "echo", "ran")
+    assert (refused.returncode, refused.stdout, "--allow-ephemeral" in refused.stderr) == (2, "", True)
+
+
 def test_tls_checks_the_certificate(tmp_path: Path) -> None:
     authority, (port,) = trustme.CA(), free_ports(1)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")

@@ -48,7 +48,7 @@ OPTIONS = (
         named="TENURE_ONCE_TIMEOUT",
     ),
     Option("--again", "run COMMAND again, although it is done"),
-    Option("--allow-ephemeral", "accept nodes that keep nothing on disk: COMMAND runs again after they all restart"),
+    Option("--allow-ephemeral", "accept nodes without a disk, or a store that may forget: then COMMAND may run again"),
     LEASE_TIME,
     GRACE,
 )

@@ -126,8 +126,13 @@ class _Gate(ABC):
                 old_version = await version()
             if await applied():
                 return AlreadyApplied(id)
-            needs_disk = is_applied is None and not self._allow_ephemeral and self._coordinator.promises.raft_group
-            if needs_disk and (await self._call(self._coordinator.status)).ephemeral:
+            needs_disk, promises = is_applied is None and not self._allow_ephemeral, self._coordinator.promises
+            if needs_disk and promises.records == "may_go_back":
+                raise UsageError(
+                    f"{promises.store} may forget that {id!r} is done, in a restart or a failover",
+                    "accept that it may run again (--allow-ephemeral, or allow_ephemeral=True), or give is_applied",
+                )
+            if needs_disk and promises.raft_group and (await self._call(self._coordinator.status)).ephemeral:
                 raise UsageError(
                     f"the nodes are ephemeral: when they all restart, they forget that {id!r} is done",
                     "give them a data directory, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
@@ -156,7 +161,7 @@ class MigrationGate(_Gate):
         options: by default a caller waits up to 600 s for others, and the lease of 60 s is renewed while the migration runs.
             ``free_early`` is always False: after a killed or interrupted migration, the next process waits until the lease is over.
         name: one name for all migrations of this gate, of which only one runs at a time then. None: each migration's own id.
-        allow_ephemeral: accept nodes that keep nothing on disk. If they all restart, every migration runs again.
+        allow_ephemeral: accept nodes that keep nothing on disk, or a store whose records may go back. Then a migration may run again.
 
     Source: the migration gate of bluetape4k-leader's examples.
 
