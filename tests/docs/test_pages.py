@@ -71,6 +71,14 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "control": ["completed by this process: True"],
     },
     "setups": {"join": ["two of three nodes must run first"], "connect": ["no node answers; the program goes on"]},
+    "situations": {
+        "resources": ["backfill meanwhile: ready", "backfill writes"],
+        "fence": ["the successor writes 1 row", "the old holder writes 0 rows"],
+        "tenants": ["report for acme", "report for initech"],
+        "cut": ["charged", "first worker: running", "shipped", "successor: done"],
+        "versions": ["release 1 leaves it ready", "release 1 exports"],
+        "effects": ["killed in charge: 1 charge, 1 mail, done", "killed in receipt: 1 charge, 1 mail, in_doubt"],
+    },
     "strategic": {
         "ranked": ["Skipped(reason='not_elected', holder=None)", "written by big-machine", "written by small-machine"],
         "scored": ["b {'b': 16.0, 'a': 4.0}", "{'c': \"scoring raised KeyError: 'free_gib'\"}", "a"],

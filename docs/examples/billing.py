@@ -1,0 +1,65 @@
+"""Charges 40 customers and mails their receipts, while workers are killed."""
+
+import os
+import time
+
+from stage import run, sql, three_workers
+
+import tenure
+from tenure.testing import eventually
+
+SCHEMA = """
+CREATE TABLE customers AS WITH n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n WHERE id < 40) SELECT id FROM n;
+CREATE TABLE charges (key TEXT UNIQUE, customer, pid);
+CREATE TABLE mails (key TEXT, customer, pid);
+"""
+
+
+def charge(customer, key):
+    """Stands for a payment service. It ignores a key that it knows."""
+    sql("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", key, customer, os.getpid())
+    time.sleep(0.02)
+
+
+def mail(customer, key):
+    """Stands for a mail server. It sends whatever it gets."""
+    sql("INSERT INTO mails VALUES (?, ?, ?)", key, customer, os.getpid())
+    time.sleep(0.02)
+
+
+def work():
+    coordinator = tenure.connect()
+
+    def customers(run, after):
+        return sql("SELECT id FROM customers WHERE id > ? ORDER BY id LIMIT 10", after or 0)
+
+    @tenure.job(coordinator, "billing", each=customers, options=tenure.JobOptions(poll=0.1))
+    def bill(run, customer):
+        run.step("charge", lambda key: charge(customer, key), key_lasts=24 * 3600)
+        run.step("receipt", lambda key: mail(customer, key))
+
+    # Every worker submits it, and it runs once. For each month, give the job cron="0 2 1 * *" instead.
+    bill.submit("january")
+    tenure.serve(coordinator, bill)
+
+
+def answer_doubts(jobs):
+    """What a person does with ``tenure jobs resolve``, after a look at the mail server's log. Returns whether all runs are done."""
+    runs = list(jobs.runs("billing"))
+    for state in runs:
+        if doubt := state.doubt:
+            sent = bool(sql("SELECT 1 FROM mails WHERE key = ?", doubt.key))
+            jobs.resolve("billing", state.id, done=sent, token=doubt.token)
+    return not runs
+
+
+def show():
+    with three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
+        workers.kill("SELECT pid FROM charges WHERE customer >= 10")
+        workers.kill("SELECT pid FROM mails WHERE customer >= 20")
+        eventually(lambda: answer_doubts(coordinator.jobs), 60, "all customers are billed")
+        for table in ("charges", "mails"):
+            print(*sql(f"SELECT count(*) || ' {table} for ' || count(DISTINCT customer) || ' customers' FROM {table}"))
+
+
+run(work, show)

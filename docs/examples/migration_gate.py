@@ -1,0 +1,51 @@
+"""Three replicas start together. One migrates and is killed halfway. Another migrates, and then all of them serve."""
+
+import os
+import time
+
+from stage import database, run, sql, three_workers, wait_for
+
+import tenure
+
+SCHEMA = """
+CREATE TABLE orders AS SELECT 5 AS price;
+CREATE TABLE migrations (id);
+CREATE TABLE attempts (pid);
+CREATE TABLE serving (price);
+"""
+
+
+def migrate():
+    sql("INSERT INTO attempts VALUES (?)", os.getpid())
+    # The change and its marker are one transaction. A kill leaves both or neither.
+    with database() as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute("UPDATE orders SET price = price * 100")
+        time.sleep(1)
+        connection.execute("INSERT INTO migrations VALUES ('prices-in-cents')")
+        connection.execute("COMMIT")
+
+
+def is_applied():
+    return bool(sql("SELECT 1 FROM migrations WHERE id = 'prices-in-cents'"))
+
+
+def work():
+    with tenure.connect() as coordinator:
+        # After a kill the next replica waits until the lease is over. Without these options that takes up to a minute.
+        gate = tenure.recipes.MigrationGate(coordinator, tenure.ElectionOptions(lease_time=2, wait_time=60, auto_extend=True))
+        outcome = gate.run("prices-in-cents", migrate, is_applied)
+    if not outcome.applied:
+        raise SystemExit(f"not migrated: {outcome}")
+    sql("INSERT INTO serving SELECT price FROM orders")
+
+
+def show():
+    with three_workers(SCHEMA) as workers:
+        workers.kill("SELECT pid FROM attempts")
+        wait_for("SELECT count(*) >= 3 FROM serving")
+        print(*sql("SELECT count(*) FROM migrations"), "migration was applied")
+        print("the replicas see the prices", sql("SELECT price FROM serving"))
+
+
+run(work, show)

@@ -1,0 +1,53 @@
+"""Keeps a sum for each tenant, while tenants come and go and workers are killed."""
+
+import os
+
+from stage import run, sql, three_workers, wait_for
+
+import tenure
+
+SCHEMA = """
+CREATE TABLE tenants (name PRIMARY KEY, active DEFAULT 1, total DEFAULT 0, cursor DEFAULT 0, token DEFAULT 0, pid);
+CREATE TABLE sales (id INTEGER PRIMARY KEY, tenant, amount);
+INSERT INTO tenants (name) VALUES ('acme'), ('globex');
+"""
+# The sum and its cursor move in one statement, so a repeat adds nothing. The token keeps an earlier holder out.
+ADD_NEXT_SALE = """
+UPDATE tenants SET total = total + sale.amount, cursor = sale.id, token = ?2, pid = ?3
+FROM (SELECT id, amount FROM sales JOIN tenants ON name = tenant WHERE name = ?1 AND id > cursor ORDER BY id LIMIT 1) AS sale
+WHERE name = ?1 AND token <= ?2
+"""
+
+
+def work():
+    coordinator = tenure.connect()
+
+    def tenants():
+        return sql("SELECT name FROM tenants WHERE active")
+
+    def aggregate(tenant):
+        sql(ADD_NEXT_SALE, tenant, tenure.assert_leader().token, os.getpid())
+
+    tenure.serve(coordinator, tenure.recipes.Supervisor(coordinator, tenants, aggregate, spread=True, refresh=0.2, pause=0.05))
+
+
+def sell(tenant, times):
+    for _ in range(times):
+        sql("INSERT INTO sales (tenant, amount) VALUES (?, 10)", tenant)
+
+
+def show():
+    with three_workers(SCHEMA) as workers:
+        sell("acme", 30)
+        sell("globex", 5)
+        workers.kill("SELECT pid FROM tenants WHERE name = 'acme' AND total >= 50")
+        wait_for("SELECT total >= 50 FROM tenants WHERE name = 'globex'")
+        sql("UPDATE tenants SET active = 0 WHERE name = 'globex'")
+        sql("INSERT INTO tenants (name) VALUES ('initech')")
+        sell("initech", 20)
+        workers.kill("SELECT pid FROM tenants WHERE name = 'initech' AND total >= 50")
+        wait_for("SELECT min(cursor = (SELECT max(id) FROM sales WHERE tenant = name)) FROM tenants")
+        print(*sql("SELECT name || ': ' || total FROM tenants ORDER BY name"), sep="\n")
+
+
+run(work, show)

@@ -1,0 +1,90 @@
+"""Delivers the rows of your own table as webhooks, while workers are killed. One receiver always refuses."""
+
+import math
+import os
+import threading
+import time
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+from stage import run, sql, three_workers, wait_for
+
+import tenure
+from tenure.testing import eventually
+
+SCHEMA = """
+CREATE TABLE webhooks (id INTEGER PRIMARY KEY AUTOINCREMENT, url, body, sent DEFAULT 0);
+CREATE TABLE received (key TEXT UNIQUE, body, pid);
+"""
+
+
+def post(url, body, key):
+    request = Request(url, body.encode(), {"Idempotency-Key": key, "Sender": str(os.getpid())})
+    try:
+        urlopen(request, timeout=10).close()
+    except HTTPError as error:
+        if error.code < 500:
+            raise tenure.NotDone(f"status {error.code}") from error
+        raise
+
+
+def work():
+    coordinator = tenure.connect()
+    options = tenure.JobOptions(tries=4, backoff=(0.05, 0.2), at_once=2, poll=0.1)
+
+    # The run's lease is the claim on the row. The job counts the tries, so the table needs no columns for either.
+    @tenure.job(coordinator, "webhook", options=options)
+    def deliver(run, pk):
+        for url in sql("SELECT url FROM webhooks WHERE id = ? AND NOT sent", pk):
+            (body,) = sql("SELECT body FROM webhooks WHERE id = ?", pk)
+            # At least once, always with the same key. The receiver drops the repeats.
+            run.step("post", lambda key, url=url, body=body: post(url, body, key), key_lasts=math.inf)
+            sql("UPDATE webhooks SET sent = 1 WHERE id = ?", pk)
+
+    @tenure.leader_scheduled(tenure.LeaderElector(coordinator), "outbox", every=1)
+    def poll(due):
+        for pk in sql("SELECT id FROM webhooks WHERE NOT sent"):
+            # Nothing happens if this row has a run already, even a failed one.
+            deliver.submit(str(pk), pk)
+
+    tenure.serve(coordinator, deliver, poll)
+
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        if self.path == "/shop":
+            sql("INSERT OR IGNORE INTO received VALUES (?, ?, ?)", self.headers["Idempotency-Key"], body, int(self.headers["Sender"]))
+            time.sleep(0.1)
+        self.send_response(204 if self.path == "/shop" else 404)
+        self.end_headers()
+
+    def handle(self):
+        with suppress(ConnectionError):
+            super().handle()
+
+    def log_message(self, *args):
+        """Print nothing."""
+
+
+def show():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server, three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        insert, site = "INSERT INTO webhooks (url, body) VALUES (?, ?)", f"http://127.0.0.1:{server.server_port}"
+        # Your program inserts each row in the transaction that makes the order.
+        for order in range(30):
+            sql(insert, f"{site}/shop", f"order {order}")
+        workers.kill("SELECT pid FROM received WHERE rowid >= 5")
+        workers.kill("SELECT pid FROM received WHERE rowid >= 15")
+        sql(insert, f"{site}/gone", "order 30")
+        wait_for("SELECT sum(sent) = 30 FROM webhooks")
+        print(*sql("SELECT count(*) || ' webhooks received for ' || count(DISTINCT body) || ' orders' FROM received"))
+        eventually(lambda: list(coordinator.jobs.runs("webhook", state="failed")), 60, "the last webhook has failed")
+        for failed in coordinator.jobs.runs("webhook", state="failed"):
+            print(f"webhook {failed.id} failed after {failed.tries} tries: {failed.error}")
+        server.shutdown()
+
+
+run(work, show)
