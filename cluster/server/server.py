@@ -302,6 +302,8 @@ class Server(ServerFields, ServerContext):
             "grants_in_ms": max(0, self.table.grants_from - now_ms),
             "leases": self.table.lease_count,
             "sessions": self.table.session_count,
+            "records": self.table.record_count,
+            "record_bytes": self.table.record_bytes,
             "waiters": self.waits.queues.count,
             "watchers": len(self.watches) + len(self.record_watches),
             "clients": len(self.connections),

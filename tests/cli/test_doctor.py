@@ -46,6 +46,8 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "can open 1024 files"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
+        ({"records": 900_000}, "warning", "records take 86% of their room"),
+        ({"record_bytes": 60 << 20}, "warning", "records take 94% of their room"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )

@@ -26,7 +26,7 @@ RECORDS = {
     "marker": Marker.of(ITEM, "done", 10.5),
     "verdict": Verdict(False, "person", 8.5, new_key=True),
     "suspect": Suspect("billing", "night:4", "mail", "k2", 7, "host:1", 5.5, 11.5),
-    "about": About("billing", "job", "@daily UTC", None, "@daily", "UTC", 2, None, 0.5),
+    "about": About("billing", "job", "@daily UTC", None, "@daily", "UTC", 2),
 }
 
 
@@ -40,7 +40,7 @@ def samples() -> dict[str, Any]:
         "keys": [*keys, ledger.bell, about_key("billing"), control_key("every day")],
         "ids of times": [run_id(1000), run_id(1001)],
         "idempotency keys": [key_of(claim, "charge", 0), key_of(claim, "charge", 1)],
-        "control": Control(True, 1000, 2, 3000, 4).encode().decode(),
+        "control": Control(True, 1000, 2, 3000, 4, 5).encode().decode(),
         "runs of another scheduler": RunLog(None, (), "why", 1000, 2000).encode().decode(),
     }
 

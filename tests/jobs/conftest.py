@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -8,8 +9,9 @@ import tenure
 from tests.contract.support_backend import plain
 
 
-@pytest.fixture(params=["local", "plain"])
-def coordinator(request: pytest.FixtureRequest) -> Iterator[tenure.Coordinator]:
-    """The raft client, and a backend without any optional part."""
-    with tenure.local() if request.param == "local" else plain() as opened:
+@pytest.fixture(params=["local", "plain", "sqlite"])
+def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
+    """The raft client, a backend without any optional part, and a store."""
+    target = {"local": "local", "sqlite": f"sqlite:{tmp_path}/leases.db"}.get(request.param)
+    with plain() if target is None else tenure.connect(target) as opened:
         yield opened

@@ -476,3 +476,24 @@ def test_function_cannot_swallow_the_end_of_a_try(tenure_local: tenure.Coordinat
                 run.step(name, do)
 
     assert job.run("a").error == "ZeroDivisionError: division by zero"
+
+
+# Times.
+
+
+def test_job_that_gets_times_later_does_not_catch_up_on_its_past(tenure_fake: FakeCoordinator) -> None:
+    ids: list[str] = []
+    tenure.job(tenure_fake, "job")(print).run("a")
+    tenure_fake.clock.advance(1000)
+    JobDriver(tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id))).advance(10)
+    assert len(ids) == 1
+
+
+def test_deleted_record_of_the_schedule_repeats_no_forgotten_run(tenure_fake: FakeCoordinator) -> None:
+    ids: list[str] = []
+    driver = JobDriver(tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id)))
+    driver.advance(450)
+    with tenure.LeaderElector(tenure_fake).leading("job") as lease:
+        tenure_fake.records.delete("schedule:job", lease=lease)
+    driver.advance(30)
+    assert len(ids) == len(set(ids)) > 45

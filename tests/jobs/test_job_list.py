@@ -170,3 +170,19 @@ def test_name_that_nobody_registered_is_refused(tenure_local: tenure.Coordinator
     with pytest.raises(tenure.UsageError, match="no job is registered as 'typo'"):
         getattr(tenure_local.jobs, verb)("typo")
     assert not list(tenure_local.records.list())
+
+
+def test_second_request_does_not_stop_the_first_one_but_a_new_pause_does() -> None:
+    fake = FakeCoordinator()
+    verbs_in_turn: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str]
+
+    @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]))
+    def job(run: Any, item: int) -> None:
+        verbs_in_turn.pop(0)("job")
+        fake.clock.advance(1)
+
+    with fake, JobDriver(job) as driver:
+        fake.jobs.pause("job")
+        fake.jobs.run_now("job")
+        driver.advance(0)
+        assert [run.after for run in fake.jobs.state("job").open] == [2, None]

@@ -157,3 +157,18 @@ def test_an_outage_is_an_answer() -> None:
         assert failed.status_code == 503
         assert failed.json()["applied"] == "no"
         eventually(lambda: httpx.get(f"{url}/healthz").status_code == 200, 5.0)
+
+
+def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenure.Coordinator) -> None:
+    job = tenure.job(admin, "web-mail", options=tenure.JobOptions(tries=1))(lambda run: run.step("send", lambda key: 1 / 0))
+    job.run("a")
+
+    def stuck() -> list[Any]:
+        return [run for run in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["stuck"] if run["job"] == "web-mail"]
+
+    eventually(stuck, 20)
+    assert 'tenure_job_runs{name="web-mail",state="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
+    answer = {"verb": "resolve", "name": "web-mail", "id": "a", "done": True, "token": stuck()[0]["doubt"]["token"]}
+    for auth, changes, status in ((VIEWER, {}, 401), (ADMIN, {"token": 1}, 400), (ADMIN, {"verb": "names"}, 400), (ADMIN, {}, 200)):
+        assert httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTS).status_code == status
+    assert job.run("a").state == "done"

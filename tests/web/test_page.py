@@ -216,3 +216,15 @@ def test_a_killed_raft_leader_shows(
 def test_a_wrong_password_shows_nothing(browser: Any, url: str) -> None:
     browser.get(url.replace("http://", "http://viewer:wrong@"))
     assert "tenure" not in browser.title
+
+
+def test_admin_answers_a_doubt_and_pauses_its_job(page: Callable[[tuple[str, str]], Any], admin: tenure.Coordinator) -> None:
+    job = tenure.job(admin, "page-mail", options=tenure.JobOptions(tries=1))(lambda run: run.step("send", lambda key: 1 / 0))
+    job.run("a")
+    browser = page(ADMIN)
+    eventually(lambda: "page-mail, run a, is in doubt" in text(browser, "stuck"), 20)
+    for label, where, shown in (("It happened", "jobs", "1 ready"), ("Pause", "jobs", "paused")):
+        browser.find_element("xpath", f"//*[(self::tr or self::p) and contains(., 'page-mail')]//button[.='{label}']").click()
+        browser.find_element("id", "confirm-yes").click()
+        eventually(lambda where=where, shown=shown: shown in text(browser, where), 20)  # type: ignore[misc]
+    assert admin.jobs.state("page-mail").paused

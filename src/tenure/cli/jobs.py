@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from tenure.core.jobs.verbs import Jobs
 
 EXIT_PERSON_NEEDED = 1
-NEED_A_PERSON = ("in_doubt", "failed")
 STATES = ("ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled")
 # Answers about one run never come from the environment, so these are no ``Option``.
 ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -90,13 +88,11 @@ def _states(jobs: Jobs) -> list[JobState]:
 
 def _list(jobs: Jobs, args: argparse.Namespace) -> int:
     everything = args.job is None and args.state is None
-    states = _states(jobs) if everything else [] if args.job is None else [jobs.state(args.job)]
+    states = _states(jobs) if args.job is None else [jobs.state(args.job)]
     if args.job is not None and states[0].kind != "job":
         return _show_job(jobs, args)
     runs = [run for job in states for run in job.open] if args.state is None else list(jobs.runs(args.job, state=args.state))
-    # After a rollback, no process may be left for a run.
-    versions = {job.name: job.version or 0 for job in states}
-    stuck = [run for run in runs if run.state in NEED_A_PERSON or (run.state == "ready" and run.version > versions.get(run.job, math.inf))]
+    stuck = [run for job in states for run in job.stuck if args.state in (None, run.state)]
     twice = jobs.twice(args.job) if args.state is None else []
     if args.json:
         emit_json({"jobs": plain(states), "runs": plain(stuck if everything else runs), "twice": plain(twice)})

@@ -86,9 +86,8 @@ class Definition:
     async def paused(self, run: RunRecord | None = None) -> bool:
         """Whether operators want this process to leave ``run``, or the whole job, alone."""
         name = self.ledger.name
-        found = await self.ledger.get(control_key(name))
-        control = Control.read(name, found)
-        requested = run is not None and found is not None and run.despite == found.version
+        control = Control.read(name, await self.ledger.get(control_key(name)))
+        requested = run is not None and run.despite == control.pauses
         return self.version < control.below or (control.paused and not requested)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import threading
@@ -10,14 +11,15 @@ from collections.abc import Callable, Coroutine, Iterable
 from datetime import datetime
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.errors import CoordinationError, FencedError, UsageError, VersionConflictError
 from tenure.core.jobs.ledger import ID_MAX_CHARACTERS, slot
 from tenure.core.jobs.registry import About, register
 from tenure.core.jobs.runs import RunRecord, RunState, as_json
-from tenure.core.jobs.schedules import RUNS_KEPT, Control, control_key, run_id
+from tenure.core.jobs.schedules import RUNS_KEPT, Control, RunLog, control_key, run_id
 from tenure.core.jobs.times import Plan
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.forks import this_process
+from tenure.core.runtime.steps import settled
 from tenure.core.values import Record
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.context import AnyLease
@@ -44,6 +46,24 @@ class _Times(ScheduleBase):
     """A job's schedule. It submits the run before it writes down that the time is used, so no crash loses a time."""
 
     worker: Worker
+    _started_ms: int | None = None
+
+    def begin(self) -> None:
+        self._started_ms = self._now_ms()
+        self._plan.begin(self._started_ms)
+
+    async def _get(self, key: str, timeout: float | None = None) -> Record | None:
+        found = await super()._get(key, timeout)
+        if key != self._key:
+            return found
+        if found is None:
+            # Times count from the job's first start, so even its first time is caught up. After a deletion they count from now.
+            first = RunLog(self._started_ms or self._now_ms())
+            with contextlib.suppress(VersionConflictError, FencedError):
+                await settled(self._coordinator.records.put(key, first.encode(), expected_version=0, timeout=timeout))
+            found = await super()._get(key, timeout)
+        self._started_ms = None
+        return found
 
     async def _register(self) -> None:
         """The job has done that."""
@@ -79,7 +99,7 @@ class Worker(ABC):
         self._finder = Finder(job)
         # Jobs that share a resource queue for it, so that a busy one cannot starve the other.
         self._queues = any(resources)
-        self._about: About | None = None
+        self._registered = False
         # The process that has started the job.
         self._process: object = None
         self._counting = threading.Lock()
@@ -130,18 +150,17 @@ class Worker(ABC):
     def _begin(self) -> None:
         if self.started or self._job.stopping.is_set():
             raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
+        if self._times is not None:
+            self._times.begin()
         self._process = this_process()
         self._spawn(self._serve)
 
     # Submitting.
 
     async def _register(self) -> None:
-        if self._about is None:
-            about = await register(self._ledger, About.of(self.name, "job", self._plan, self._job.version))
-            if self._plan is not None:
-                # Times count from the job's first start in any process. So even its first time is caught up.
-                self._plan.begin(round(self._ledger.now() * 1000), round(about.since * 1000))
-            self._about = about
+        if not self._registered:
+            await register(self._ledger, About.of(self.name, "job", self._plan, self._job.version))
+            self._registered = True
 
     def _new_run(self, id: str, args: tuple[object, ...]) -> RunRecord:
         slot(id)
@@ -165,7 +184,7 @@ class Worker(ABC):
 
     async def _submit_time(self, due_ms: int, request: Record | None, lease: AnyLease) -> None:
         run = self._new_run(run_id(due_ms), ())
-        run.due_ms, run.despite = due_ms, None if request is None else request.version
+        run.due_ms, run.despite = due_ms, None if request is None else Control.read(self.name, request).pauses
         if await create_under(self._job, run, lease) is not None:
             self._finder.add(run.id, first=request is not None)
             self._unswept += 1

@@ -96,7 +96,9 @@ class JobDriver:
             if crash is not None:
                 definition.probe = crash._reach
             self._job = type(job)(definition, copy.copy(job._plan), ())
-            self._do(self._job._register())
+            if self._job._times is not None:
+                self._job._times.begin()
+            self._do(self._job._follow_times())
             self._stack = stack.pop_all()
 
     def run(self, id: str, *args: object) -> RunState:

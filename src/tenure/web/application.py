@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import contextlib
 import hmac
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,6 +17,7 @@ from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
+from tenure.web.jobs import gauges, overview
 from tenure.web.snapshots import Snapshots
 
 with extra("web"):
@@ -83,13 +86,15 @@ class _Application:
         return [
             Route("/healthz", _alive),
             Route("/readyz", self._ready),
-            Route("/metrics", look(_metrics)),
+            Route("/metrics", look(self._metrics)),
+            Route("/api/jobs", look(self._jobs)),
             Route("/api/overview", look(self._overview)),
             Route("/api/leases", look(self._leases)),
             Route("/api/name", look(self._name)),
             Route("/api/events", look(self._events)),
             Route("/api/revoke", act(self._revoke), methods=["POST"]),
             Route("/api/drain", act(self._drain), methods=["POST"]),
+            Route("/api/job", act(self._steer), methods=["POST"]),
             Route("/api/transfer", act(self._transfer), methods=["POST"]),
             *(Route(f"/{name}", look(_file(name or "page.html", kind))) for name, kind in _PAGE.items()),
         ]
@@ -152,6 +157,21 @@ class _Application:
         found = [lease for lease in leases if all(word in f"{lease.name} {lease.node_id}".lower() for word in words)]
         return JSONResponse({"total": len(leases), "found": len(found), "age": self._snapshots.age_s(), "leases": plain(found[:ROWS_MAX])})
 
+    async def _jobs(self, request: Request) -> Response:
+        return JSONResponse(overview(*await self._snapshots.jobs()))
+
+    async def _metrics(self, request: Request) -> Response:
+        try:
+            with extra("prometheus"):
+                from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+        except ImportError as error:
+            raise HTTPException(501, str(error)) from None
+        of_jobs = ""
+        # In an outage, the metrics of this process matter most.
+        with contextlib.suppress(CoordinationError, asyncio.TimeoutError):
+            of_jobs = gauges(*await asyncio.wait_for(self._snapshots.jobs(), TIMEOUT_S))
+        return Response(generate_latest() + of_jobs.encode(), media_type=CONTENT_TYPE_LATEST)
+
     async def _name(self, request: Request) -> Response:
         """One name: who holds it, who held it, who waits, who are its candidates."""
         name = request.query_params.get("name", "")
@@ -201,6 +221,21 @@ class _Application:
                     free_in = max(free_in, leader.expires_in)
         return JSONResponse({"revoked": revoked, "free_in": 0 if force else free_in})
 
+    async def _steer(self, request: Request) -> Response:
+        """One verb of ``coordinator.jobs``. An answer to a doubt names the call that the admin has seen."""
+        verbs, verb = self._coordinator.jobs, (await _body(request, verb=str))["verb"]
+        if verb in ("pause", "resume", "run_now"):
+            await getattr(verbs, verb)((await _body(request, name=str))["name"])
+        elif verb in ("retry", "cancel"):
+            asked = await _body(request, name=str, id=str)
+            await getattr(verbs, verb)(asked["name"], asked["id"])
+        elif verb == "resolve":
+            asked = await _body(request, name=str, id=str, done=bool, token=int)
+            await verbs.resolve(asked["name"], asked["id"], done=asked["done"], token=asked["token"])
+        else:
+            raise HTTPException(400, "the verb is pause, resume, run_now, retry, cancel or resolve")
+        return JSONResponse(overview(*await self._snapshots.jobs(fresh=True)))
+
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)
         await self._coordinator.transfer_leadership(asked["to"] or None, timeout=TIMEOUT_S * 5)
@@ -220,15 +255,6 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
 
 async def _alive(request: Request) -> Response:
     return JSONResponse({"alive": True})
-
-
-async def _metrics(request: Request) -> Response:
-    try:
-        with extra("prometheus"):
-            from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
-    except ImportError as error:
-        raise HTTPException(501, str(error)) from None
-    return Response(generate_latest(), media_type=CONTENT_TYPE_LATEST)
 
 
 def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:

@@ -210,11 +210,59 @@ async function transfer(to) {
   await act("api/transfer", { to }, (answer) => `The raft leader is ${answer.leader || "not known yet"}.`);
 }
 
+function steer(label, question, body) {
+  return action(label, async () => {
+    if (await confirmed(question, label, false)) await act("api/job", body, (answer) => { showJobs(answer); return `${label}: done.`; });
+  });
+}
+
+function jobRow(job) {
+  const { name, last } = job;
+  const open = Object.entries(job.open).map(([state, count]) => `${count} ${state.replace("_", " ")}`).join(", ");
+  const texts = [name, job.times, job.paused ? "paused" : job.next_run && when(job.next_run), last && `${when(last.due)}: ${last.outcome}`, open, job.error];
+  const row = element("tr");
+  row.append(...texts.map((text, cell) => element("td", text || "–", cell === 1 || cell === 5 ? "wide" : "")), element("td"));
+  if (role !== "admin") return row;
+  row.lastChild.append(job.paused
+    ? steer("Resume", `“${name}” runs again from its next time on.`, { verb: "resume", name })
+    : steer("Pause", `No further run of “${name}” begins. Times that pass meanwhile are left out.`, { verb: "pause", name }));
+  if (job.times) row.lastChild.append(" ", steer("Run now", `“${name}” runs once more, within five seconds.`, { verb: "run_now", name }));
+  return row;
+}
+
+function stuckLine({ job: name, id, state, version, error, doubt }) {
+  const call = doubt && `step “${doubt.step}” with key ${doubt.key}, sent by ${doubt.node_id} at ${when(doubt.sent)}`;
+  const why = doubt ? `is in doubt about ${call}` : state === "failed" ? `has failed: ${error}` : `waits for version ${version}`;
+  const line = element("p", `${name}, run ${id}, ${why}. `);
+  if (role !== "admin") return line;
+  if (doubt) {
+    const answer = { verb: "resolve", name, id, token: doubt.token };
+    line.append(steer("It happened", `The run goes on, and the step returns None: ${call}.`, { ...answer, done: true }), " ");
+    line.append(steer("It did not", `End ${doubt.node_id} first: if it is only frozen, it may still call. The step calls again.`, { ...answer, done: false }), " ");
+  } else if (state === "failed") {
+    line.append(steer("Retry", `Run ${id} goes on. Steps that are done stay done.`, { verb: "retry", name, id }), " ");
+  }
+  line.append(steer("End the run", `Run ${id} ends for good.`, { verb: "cancel", name, id }));
+  return line;
+}
+
+function showJobs(answer) {
+  // Unchanged buttons keep the focus.
+  const text = role + JSON.stringify(answer);
+  if (showJobs.text === text) return;
+  showJobs.text = text;
+  get("jobs-section").hidden = !answer.jobs.length;
+  get("jobs").replaceChildren(...answer.jobs.map(jobRow));
+  get("stuck").replaceChildren(...answer.stuck.map(stuckLine), ...answer.twice.map((call) => (
+    element("p", `${call.job}, run ${call.id}: step “${call.step}” with key ${call.key} may have happened twice.`))));
+}
+
 async function look() {
   if (!document.hidden) {
     try {
       showOverview(await ask("api/overview"));
       showLeases(await ask(`api/leases?search=${encodeURIComponent(get("search").value)}`));
+      showJobs(await ask("api/jobs"));
     } catch (error) {
       showHealth(false, error instanceof TypeError ? "This page does not reach its server." : error.message);
     }

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
 from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.errors import UsageError
+from tenure.core.jobs.registry import JobState
+from tenure.core.jobs.runs import Doubt
 from tenure.core.values import ClusterStatus, LeaseInfo
 
 T = TypeVar("T")
@@ -51,6 +55,7 @@ class Snapshots:
         self._coordinator = coordinator
         self._clock = coordinator.blocking.monotonic
         self._status = _Picture(self._clock, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
+        self._jobs = _Picture(self._clock, self._read_jobs, SHARE)
         self._leases = _Picture(self._clock, self._list, SHARE)
 
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
@@ -60,6 +65,18 @@ class Snapshots:
     async def leases(self, *, fresh: bool = False) -> list[LeaseInfo]:
         """Every live lease, by name and slot."""
         return await self._leases.get(fresh=fresh)
+
+    async def jobs(self, *, fresh: bool = False) -> tuple[list[JobState], list[Doubt]]:
+        """All jobs and schedules, and the calls that may have happened twice."""
+        return await self._jobs.get(fresh=fresh)
+
+    async def _read_jobs(self) -> tuple[list[JobState], list[Doubt]]:
+        jobs, found = self._coordinator.jobs, []
+        for name in await jobs.names():
+            # Any client can write anything into a record.
+            with contextlib.suppress(UsageError):
+                found.append(await jobs.state(name))
+        return found, await jobs.twice()
 
     def age_s(self) -> float:
         """How old the list of leases is."""

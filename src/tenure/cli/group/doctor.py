@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
 from tenure.cli.output import emit, emit_json, plain, printable
-from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, CLIENTS_OUTPUT_MAX_BYTES, CONNECTIONS_MAX
+from tenure.cluster.protocol.limits import (
+    CLIENTS_INPUT_MAX_BYTES,
+    CLIENTS_OUTPUT_MAX_BYTES,
+    CONNECTIONS_MAX,
+    RECORDS_MAX,
+    RECORDS_MAX_BYTES,
+)
 from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
 
@@ -34,7 +40,7 @@ CLOCKS_APART_MAX_S: Final = 1.0
 MEMORY_MIN_BYTES: Final = CLIENTS_INPUT_MAX_BYTES + CLIENTS_OUTPUT_MAX_BYTES + (256 << 20)
 # A failover takes an election or two.
 LEASE_TIMEOUTS_MIN: Final = 5
-# Of a lease that is not extended.
+# Of a lease that is not extended, and of the room for records.
 USED_MAX: Final = 0.8
 
 Severity = Literal["error", "warning", "notice"]
@@ -164,6 +170,14 @@ def _limits(facts: Facts) -> Iterator[Finding]:
             yield Finding("warning", text, "give its machine or container more memory")
 
 
+def _records(facts: Facts) -> Iterator[Finding]:
+    limits = (("records", RECORDS_MAX), ("record_bytes", RECORDS_MAX_BYTES))
+    used = max((node.get(field, 0) / most for node in facts.nodes.values() for field, most in limits), default=0)
+    if used > USED_MAX:
+        text = f"the records take {used:.0%} of their room. When it is full, no job can be submitted and no step begins"
+        yield Finding("warning", text, "give your jobs a shorter JobOptions(keep=…), or delete records of your own")
+
+
 def _exposed(facts: Facts) -> Iterator[Finding]:
     for address, node in facts.nodes.items():
         if not node["tls"] and not Address.parse(address).is_loopback:
@@ -208,6 +222,7 @@ CHECKS: Final[tuple[Callable[[Facts], Iterator[Finding]], ...]] = (
     _disks,
     _clocks,
     _limits,
+    _records,
     _exposed,
     _short_leases,
     _nearly_over,

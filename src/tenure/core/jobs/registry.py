@@ -47,6 +47,12 @@ class JobState:
     open: tuple[RunState, ...]
     error: str | None
 
+    @property
+    def stuck(self) -> list[RunState]:
+        """The open runs that need a person: those in doubt, the failed ones, and those that a rollback has left without a process."""
+        version = self.version or 0
+        return [run for run in self.open if run.state in ("in_doubt", "failed") or (run.state == "ready" and run.version > version)]
+
 
 @dataclass
 class About:
@@ -55,7 +61,6 @@ class About:
     Attributes:
         every_ms, cron, zone: the times of a job or a schedule. Other schedulers have only ``times``.
         owner: the name that another scheduler leads.
-        since: when the name was first registered, in seconds since 1970.
     """
 
     name: str
@@ -66,7 +71,6 @@ class About:
     zone: str = "UTC"
     version: int | None = None
     owner: str | None = None
-    since: float = 0.0
 
     @classmethod
     def of(cls, name: str, kind: Kind, plan: Plan | None, version: int | None = None) -> About:
@@ -87,16 +91,10 @@ def about_key(name: str) -> str:
     return PREFIX + slot(name)
 
 
-async def register(store: Store, about: About) -> About:
-    """Write ``about`` unless it stands there already. Returns it with its ``since``."""
-    key = about_key(about.name)
-    while (found := await store.read(About, key)) is None:
-        if await store.create(key, first := replace(about, since=store.now())):
-            return first
-    about = replace(about, since=found.since)
-    if about != found:
-        await store.write(key, about)
-    return about
+async def register(store: Store, about: About) -> None:
+    """Write ``about`` unless it stands there already."""
+    if await store.read(About, about_key(about.name)) != about:
+        await store.write(about_key(about.name), about)
 
 
 async def open_runs(ledger: Ledger) -> list[RunRecord]:

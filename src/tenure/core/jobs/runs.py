@@ -50,6 +50,7 @@ class RunState:
         after: the last item that its loop has passed.
         error: why its last try ended.
         doubt: the call that a person must decide about, if the state is ``"in_doubt"``.
+        created: when it was submitted, or its loop was. None once it has ended.
     """
 
     job: str
@@ -60,6 +61,7 @@ class RunState:
     after: Item | None
     error: str | None
     doubt: Doubt | None
+    created: datetime | None = None
 
 
 @dataclass
@@ -105,7 +107,7 @@ class RunRecord:
     Attributes:
         birth: random. It tells this run from an earlier one with the same id. An item that is set aside inherits it.
         due_ms: the time of a scheduled run.
-        despite: the version of the operators' record whose pause does not hold for this run: somebody asked for it.
+        despite: for a run on request, the number of the pause that does not hold for it.
         wake: when a waiting run goes on, or a run in doubt looks again.
         parent: the id of the loop that has set this item aside.
         token_base: added to the tokens of its leases, so that they lie above its parent's on every backend.
@@ -156,7 +158,8 @@ class RunRecord:
         return Suspect(job, self.id, name, step.key, newest.token, newest.node_id, newest.sent).shown()
 
     def shown(self, job: str) -> RunState:
-        return RunState(job, self.id, self.state, self.version, self.tries, self.after, self.error, self.doubt(job))
+        created = datetime.fromtimestamp(self.created, timezone.utc)
+        return RunState(job, self.id, self.state, self.version, self.tries, self.after, self.error, self.doubt(job), created)
 
 
 @dataclass

@@ -23,6 +23,7 @@ from tenure.core.values import Record
 Outcome = Literal["completed", "failed", "sent"]
 RUNS_KEPT: Final = 20
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_OPTIONAL: Final = ("requested_ms", "below", "pauses")
 _UNREADABLE: Final = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 
 
@@ -126,13 +127,15 @@ class RunLog:
 @dataclass(frozen=True, slots=True)
 class Control:
     """What operators want. ``resumed_ms``: earlier times are left out. ``run_after``: run once more if the run with this token is the
-    newest; 0: if there was none. ``requested_ms``: when that was asked for. ``below``: lower versions of a job are paused."""
+    newest; 0: if there was none. ``requested_ms``: when that was asked for. ``below``: lower versions of a job are paused.
+    ``pauses``: how often it was paused."""
 
     paused: bool = False
     resumed_ms: int = 0
     run_after: int | None = None
     requested_ms: int = 0
     below: int = 0
+    pauses: int = 0
 
     @classmethod
     def read(cls, name: str, record: Record | None) -> Control:
@@ -141,14 +144,13 @@ class Control:
         try:
             # A later release may add keys.
             found = json.loads(record.value)
-            later = int(found.get("requested_ms", 0)), int(found.get("below", 0))
+            later = (int(found.get(key, 0)) for key in _OPTIONAL)
             return cls(bool(found["paused"]), int(found["resumed_ms"]), _whole(found["run_after"]), *later)
         except _UNREADABLE:
             raise _foreign(control_key(name)) from None
 
     def encode(self) -> bytes:
-        later = ("requested_ms", "below")
-        return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
+        return json.dumps({key: value for key, value in asdict(self).items() if value or key not in _OPTIONAL}).encode()
 
     def requests(self, name: str, newest: Record | None) -> bool:
         """Whether somebody asked for a run, and none has begun since. ``newest``: the record of the newest run."""

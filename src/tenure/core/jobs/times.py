@@ -140,10 +140,9 @@ class Plan:
         self._asleep = 0
         self._until = 0
 
-    def begin(self, now_ms: int, since_ms: int | None = None) -> None:
-        """Start now. Earlier times were missed only if a record, or ``since_ms``, says that other processes were at work then."""
-        self._asleep = self._until = now_ms
-        self._since = now_ms if since_ms is None else min(since_ms, now_ms)
+    def begin(self, now_ms: int) -> None:
+        """Start now. Earlier times were missed only if a record says that other processes were at work then."""
+        self._since = self._asleep = self._until = now_ms
 
     def after(self, at_ms: int) -> int:
         """Return the first time after ``at_ms``."""

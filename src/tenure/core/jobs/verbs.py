@@ -172,7 +172,7 @@ class AsyncJobs:
             raise UsageError(f"{name!r} has no versions: its kind is {about.kind}", "leave below out")
 
         def paused(control: Control, *_: object) -> Control:
-            return replace(control, paused=True) if lowest is None else replace(control, below=lowest)
+            return replace(control, paused=True, pauses=control.pauses + 1) if lowest is None else replace(control, below=lowest)
 
         await change_control(self._store, name, paused)
         if about.kind == "schedule":
