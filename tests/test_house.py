@@ -81,6 +81,7 @@ HOMES: dict[str, tuple[str, ...]] = {
 }
 OPENERS = (
     "cluster/platform/files.py", "cluster/platform/machine.py", "cluster/platform/processes.py", "src/tenure/cli/", "cluster/net/tls.py",
+    PROVIDERS,
 )  # fmt: skip
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 

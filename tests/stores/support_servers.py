@@ -33,6 +33,7 @@ class Server:
 
     stop_signal = signal.SIGKILL
     user: str | None = None
+    patience_s = 20.0
 
     def __init__(self) -> None:
         (self.port,) = free_ports(1)
@@ -53,7 +54,7 @@ class Server:
 
     def start(self) -> None:
         self.process = subprocess.Popen(self.command, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        eventually(self.answers, 20.0, f"{self.command[0]} answers")
+        eventually(self.answers, self.patience_s, f"{self.command[0]} answers")
 
     def stop(self) -> None:
         if self.process is not None:

@@ -22,6 +22,13 @@ PROVIDERS: Final = {
     "sqlite": "sqlite:SqliteStore",
     **dict.fromkeys(("postgresql", "postgres"), "postgresql:PostgresStore"),
     **dict.fromkeys(("redis", "rediss", "valkey", "valkeys"), "redis:RedisStore"),
+    "kubernetes": "kubernetes:KubernetesStore",
+    "etcd": "etcd:EtcdStore",
+    **dict.fromkeys(("mysql", "mariadb"), "mysql:MysqlStore"),
+    "consul": "consul:ConsulStore",
+    "zookeeper": "zookeeper:ZookeeperStore",
+    "mongodb": "mongodb:MongodbStore",
+    "dynamodb": "dynamodb:DynamodbStore",
 }
 
 # ``redis:7101`` is the address of a raft node, so a slash, a question mark or nothing must follow the colon.

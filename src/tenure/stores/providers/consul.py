@@ -1,0 +1,102 @@
+"""Consul's key-value store: ``consul://HOST:8500/PREFIX`` or ``consul+https://``, with Consul's own environment variables.
+
+It uses the HTTP API, and no sessions.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from tenure.core.errors import AuthenticationError, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import Document, Seen, Store
+
+with extra("consul"):
+    from tenure.stores.providers._http import Reply, decoded, encoded, servers
+
+_FILES: Final = {"ca_file": "CONSUL_CACERT", "client_cert": "CONSUL_CLIENT_CERT", "client_key": "CONSUL_CLIENT_KEY"}
+
+
+def _seen(entry: Any, now: float | None) -> Seen:
+    return Seen(decoded(entry["Value"]), entry["ModifyIndex"], now)
+
+
+class ConsulStore(Store):
+    """See ``Store``."""
+
+    clock_step = 1.0
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        found = parts(url, "token", "dc", *_FILES)
+        if found.user or found.password:
+            raise UsageError("Consul takes no user or password", "give ?token=, or set CONSUL_HTTP_TOKEN")
+        scheme, _, address = (found.hosts or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1").rpartition("://")
+        tls = found.tls("https") or scheme == "https" or os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true")
+        files = [
+            found.options.get(name) or (os.environ.get(variable) if tls else None) for name, variable in _FILES.items()
+        ]
+        self._servers = servers(address, 8501 if tls else 8500, tls, *files)
+        token = (found.options.get("token") or os.environ.get("CONSUL_HTTP_TOKEN", "")).strip()
+        self._headers = {"X-Consul-Token": token} if token else {}
+        self._query = urlencode({"consistent": "", "dc": found.options.get("dc", "")})
+        self._root = f"{found.path or 'tenure'}/"
+        self._prefix = f"{self._root}{namespace}~"
+
+    def open(self, timeout: float) -> Promises:
+        # Some versions answer a forbidden read as if the key were absent. A write that cannot succeed shows the permissions.
+        self.swap("root", 1, None, timeout)
+        return Promises("consul", poll_interval=1.0)
+
+    def setup(self) -> str:
+        return f'key_prefix "{self._root}" {{\n  policy = "write"\n}}\n'
+
+    def _key(self, key: str) -> str:
+        """Consul would read ``//`` and ``..`` in a key as parts of the URL."""
+        return self._prefix + key.replace("/", "~")
+
+    def _ask(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:
+        reply = self._servers.ask(method, f"/v1/{path}{self._query}", body, self._headers, timeout)
+        if reply.status == 403 or (reply.status == 409 and "Permission denied" in str(reply)):
+            raise AuthenticationError(
+                str(reply), f"give ?token= or CONSUL_HTTP_TOKEN a token with this policy:\n{self.setup()}"
+            )
+        if reply.status not in (200, also):
+            raise OSError(str(reply))
+        return reply
+
+    def _get(self, key: str, flags: str, timeout: float) -> tuple[list[Any], float]:
+        reply = self._ask("GET", f"kv/{quote(self._key(key))}?{flags}", None, timeout, also=404)
+        return reply.body if reply.status == 200 else [], reply.now
+
+    def read(self, key: str, timeout: float) -> Seen:
+        entries, now = self._get(key, "", timeout)
+        return _seen(entries[0], now) if entries else Seen(None, None, now)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        at = {"Key": self._key(key), "Index": version or 0}
+        # ``delete-cas`` would report success for an absent key.
+        steps = (
+            [{"Verb": "check-index"}, {"Verb": "delete"}]
+            if new is None
+            else [{"Verb": "cas", "Value": encoded(new.value)}]
+        )
+        reply = self._ask("PUT", "txn?", [{"KV": {**at, **step}} for step in steps], timeout, also=409)
+        if reply.status == 409:
+            return False, self.read(key, timeout)
+        return True, Seen(None, None, reply.now) if new is None else Seen(
+            new.value, reply.body["Results"][0]["KV"]["ModifyIndex"], reply.now
+        )
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        entries, _ = self._get(prefix, "recurse&", timeout)
+        return {
+            entry["Key"].removeprefix(self._prefix).replace("~", "/"): _seen(entry, None) for entry in entries
+        }, None
+
+    def close(self) -> None:
+        self._servers.close()

@@ -1,0 +1,155 @@
+"""DynamoDB: ``dynamodb://TABLE``, with ``region``, ``profile`` and ``endpoint_url``. It has been tested only on a stand-in, moto.
+
+It uses boto3, the official client, which also finds the credentials.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from email.utils import parsedate_to_datetime
+from typing import Any, Final
+
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import Document, Seen, Store
+
+with extra("dynamodb"):
+    import boto3
+    from botocore.config import Config
+    from botocore.exceptions import (
+        BotoCoreError,
+        ClientError,
+        ConnectTimeoutError,
+        EndpointConnectionError,
+        NoCredentialsError,
+    )
+
+# boto3 fixes the timeouts when it makes a client. tenure's callers do not wait for a request beyond their own timeout.
+TIMEOUT_S: Final = 3.0
+_REFUSED: Final = "ConditionalCheckFailedException"
+_MISSING: Final = "ResourceNotFoundException"
+
+
+def _now(reply: Any) -> float:
+    return parsedate_to_datetime(
+        reply["ResponseMetadata"]["HTTPHeaders"]["date"].partition("GMT")[0] + "GMT"
+    ).timestamp()
+
+
+def _seen(item: Any, now: float | None) -> Seen:
+    return Seen(None, None, now) if item is None else Seen(item["document"]["S"].encode(), item["version"]["S"], now)
+
+
+class DynamodbStore(Store):
+    """See ``Store``."""
+
+    clock_step = 1.0
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        found = parts(url, "region", "profile", "endpoint_url")
+        if found.user or found.password or found.path or not re.fullmatch(r"[\w.-]{3,255}", found.hosts):
+            raise UsageError(
+                "the URL must be dynamodb://TABLE", "the credentials come from AWS's variables, files or roles"
+            )
+        self._table, self._options = found.hosts, found.options
+        self._client: Any = None
+
+    def _ask(self, verb: str, *expected: str, **arguments: object) -> Any:
+        """An ``expected`` error is returned as a reply, with the field ``Error``."""
+        try:
+            return getattr(self._client, verb)(TableName=self._table, **arguments)
+        except (EndpointConnectionError, ConnectTimeoutError) as error:
+            raise Unavailable(str(error)) from None
+        except NoCredentialsError as error:
+            raise AuthenticationError(str(error), "give the process an IAM role, or set AWS_PROFILE") from None
+        except ClientError as error:
+            code = error.response["Error"]["Code"]
+            if code in expected:
+                return error.response
+            if code in ("UnrecognizedClientException", "InvalidSignatureException"):
+                raise AuthenticationError(code, "check the AWS credentials, and this machine's clock") from None
+            if code in ("AccessDeniedException", "ValidationException", _MISSING):
+                raise UsageError(str(error), f"let an administrator do this:\n{self.setup()}") from None
+            raise
+
+    def open(self, timeout: float) -> Promises:
+        if self._client is None:
+            config = Config(
+                connect_timeout=TIMEOUT_S,
+                read_timeout=TIMEOUT_S,
+                retries={"total_max_attempts": 1},
+                max_pool_connections=4,
+            )
+            try:
+                session = boto3.Session(
+                    region_name=self._options.get("region"), profile_name=self._options.get("profile")
+                )
+                self._client = session.client("dynamodb", endpoint_url=self._options.get("endpoint_url"), config=config)
+            except (BotoCoreError, ValueError) as error:
+                raise UsageError(str(error), "check region, profile and endpoint_url in the URL") from None
+        until = time.monotonic() + timeout
+        while (table := self._ask("describe_table", _MISSING).get("Table")) is None or table[
+            "TableStatus"
+        ] == "CREATING":
+            if time.monotonic() > until:
+                raise Unavailable(f"the table {self._table} is still being created")
+            if table is None:
+                self._ask(
+                    "create_table",
+                    "ResourceInUseException",
+                    AttributeDefinitions=[{"AttributeName": name, "AttributeType": "S"} for name in ("pk", "sk")],
+                    KeySchema=[{"AttributeName": "pk", "KeyType": "HASH"}, {"AttributeName": "sk", "KeyType": "RANGE"}],
+                    BillingMode="PAY_PER_REQUEST",
+                )
+            time.sleep(0.2)
+        regions = "This is a global table. Let all of tenure's processes use one region."
+        return Promises("dynamodb", poll_interval=2.0, warnings=(regions,) if table.get("Replicas") else ())
+
+    def setup(self) -> str:
+        return (
+            f"aws dynamodb create-table --table-name {self._table} --billing-mode PAY_PER_REQUEST \\\n"
+            "  --attribute-definitions AttributeName=pk,AttributeType=S AttributeName=sk,AttributeType=S \\\n"
+            "  --key-schema AttributeName=pk,KeyType=HASH AttributeName=sk,KeyType=RANGE\n"
+            "# Allow these actions on it: dynamodb:DescribeTable, GetItem, PutItem, DeleteItem and Query.\n"
+        )
+
+    def _key(self, key: str) -> dict[str, object]:
+        return {"pk": {"S": self.namespace}, "sk": {"S": key}}
+
+    def read(self, key: str, timeout: float) -> Seen:
+        reply = self._ask("get_item", Key=self._key(key), ConsistentRead=True)
+        return _seen(reply.get("Item"), _now(reply))
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        condition: dict[str, Any] = {"ConditionExpression": "attribute_not_exists(sk)"}
+        if version is not None:
+            condition = {"ConditionExpression": "version = :old", "ExpressionAttributeValues": {":old": {"S": version}}}
+        if new is None:
+            item, reply = None, self._ask("delete_item", _REFUSED, Key=self._key(key), **condition)
+        else:
+            item = {**self._key(key), "version": {"S": new.id}, "document": {"S": new.value.decode()}}
+            reply = self._ask("put_item", _REFUSED, Item=item, **condition)
+        return (False, self.read(key, timeout)) if "Error" in reply else (True, _seen(item, _now(reply)))
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        page = self._ask(
+            "query",
+            KeyConditionExpression="pk = :namespace AND sk BETWEEN :first AND :last",
+            ExpressionAttributeValues={
+                ":namespace": {"S": self.namespace},
+                ":first": {"S": prefix or "!"},
+                ":last": {"S": prefix + "~"},
+            },
+            ConsistentRead=True,
+            Limit=250,
+            **({} if cursor is None else {"ExclusiveStartKey": cursor}),
+        )
+        return {item["sk"]["S"]: _seen(item, None) for item in page["Items"]}, page.get("LastEvaluatedKey")
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.close()

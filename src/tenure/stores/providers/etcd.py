@@ -1,0 +1,123 @@
+"""etcd 3.4 or later: ``etcd://USER:PASSWORD@HOST:2379,HOST:2379/PREFIX``, or ``etcd+https://`` with ``cacert``, ``cert`` and ``key``.
+
+It uses the JSON gateway that every etcd serves. A value is its own version, because revisions repeat after a restore.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import Document, Seen, Store
+
+with extra("etcd"):
+    from tenure.stores.providers._http import Reply, decoded, encoded, servers
+
+PAGE: Final = 250
+_FILES: Final = ("cacert", "cert", "key")
+# etcd checks the token before it does anything. These parts of its messages say that it wants a new one.
+_NEW_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
+
+
+def _seen(pairs: list[Any], now: float | None) -> Seen:
+    value = decoded(pairs[0].get("value")) if pairs else None
+    return Seen(value, value, now)
+
+
+class EtcdStore(Store):
+    """See ``Store``."""
+
+    clock_step = 1.0
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        found = parts(url, *_FILES)
+        tls = found.tls("https")
+        files = [
+            found.options.get(name) or (os.environ.get(f"ETCDCTL_{name.upper()}") if tls else None) for name in _FILES
+        ]
+        self._servers = servers(found.hosts, 2379, tls, *files)
+        self._account = {"name": found.user, "password": found.password} if found.user else None
+        self._root = f"/{found.path or 'tenure'}/"
+        self._prefix = f"{self._root}{namespace}/"
+        self._headers: dict[str, str] = {}
+
+    def open(self, timeout: float) -> Promises:
+        self._log_in(timeout)
+        self.read("root", timeout)
+        return Promises("etcd", poll_interval=1.0)
+
+    def setup(self) -> str:
+        return (
+            "etcdctl role add tenure\n"
+            f"etcdctl role grant-permission tenure --prefix=true readwrite {self._root}\n"
+            f"etcdctl user grant-role {self._account['name'] if self._account else 'USER'} tenure\n"
+        )
+
+    def _log_in(self, timeout: float) -> None:
+        if self._account is not None:
+            reply = self._checked(self._servers.ask("POST", "/v3/auth/authenticate", self._account, {}, timeout))
+            self._headers = {"Authorization": reply.body["token"]}
+
+    def _checked(self, reply: Reply) -> Reply:
+        if reply.status == 200:
+            return reply
+        text = str(reply)
+        if any(part in text for part in _NEW_TOKEN):
+            raise Unavailable(text)
+        if "authentication" in text or "user name is empty" in text:
+            raise AuthenticationError(text, "check the user and the password in the URL")
+        if reply.status == 403:
+            raise UsageError(text, f"allow it with:\n{self.setup()}")
+        if reply.status in (400, 404):
+            raise UsageError(text, "check the scheme and the port, and that etcd runs with --enable-grpc-gateway")
+        raise OSError(text)
+
+    def _ask(self, verb: str, body: object, timeout: float) -> Reply:
+        reply = self._servers.ask("POST", f"/v3/kv/{verb}", body, self._headers, timeout)
+        if reply.status != 200 and any(part in str(reply) for part in _NEW_TOKEN):
+            self._log_in(timeout)
+            reply = self._servers.ask("POST", f"/v3/kv/{verb}", body, self._headers, timeout)
+        return self._checked(reply)
+
+    def _key(self, key: str) -> str:
+        return encoded((self._prefix + key).encode())
+
+    def read(self, key: str, timeout: float) -> Seen:
+        reply = self._ask("range", {"key": self._key(key)}, timeout)
+        return _seen(reply.body.get("kvs", []), reply.now)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        at = {"key": self._key(key)}
+        compare = (
+            {"target": "VALUE", "value": encoded(version)}
+            if isinstance(version, bytes)
+            else {"target": "CREATE", "create_revision": "0"}
+        )
+        write = {"request_delete_range": at} if new is None else {"request_put": {**at, "value": encoded(new.value)}}
+        reply = self._ask(
+            "txn", {"compare": [{**at, **compare}], "success": [write], "failure": [{"request_range": at}]}, timeout
+        )
+        if not reply.body.get("succeeded"):
+            return False, _seen(reply.body["responses"][0]["response_range"].get("kvs", []), reply.now)
+        value = None if new is None else new.value
+        return True, Seen(value, value, reply.now)
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        page = self._ask(
+            "range",
+            {"key": self._key(str(cursor or prefix)), "range_end": self._key(prefix + "~"), "limit": PAGE},
+            timeout,
+        ).body
+        found = {
+            decoded(pair["key"]).decode().removeprefix(self._prefix): _seen([pair], None)
+            for pair in page.get("kvs", [])
+        }
+        return found, max(found) + "\0" if page.get("more") else None
+
+    def close(self) -> None:
+        self._servers.close()

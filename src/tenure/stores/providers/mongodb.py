@@ -1,0 +1,115 @@
+"""MongoDB: ``mongodb://`` or ``mongodb+srv://``, with all of MongoDB's own options. The collection is ``tenure_documents``.
+
+It uses PyMongo, the official driver. Whatever the URL says, writes wait for a majority and reads are linearizable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final
+
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.store import Document, Seen, Store
+
+with extra("mongodb"):
+    import pymongo
+    from pymongo.errors import ConfigurationError, DuplicateKeyError, OperationFailure, ServerSelectionTimeoutError
+    from pymongo.read_concern import ReadConcern
+
+PAGE: Final = 250
+_UNAUTHORIZED, _WRONG_PASSWORD = 13, 18
+
+
+class MongodbStore(Store):
+    """See ``Store``."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        self._url = url
+        self._client: Any = None
+        self._documents: Any = None
+        self._newest: Any = None
+
+    @contextlib.contextmanager
+    def _within(self, timeout: float) -> Iterator[None]:
+        try:
+            with pymongo.timeout(timeout):
+                yield
+        except ServerSelectionTimeoutError as error:
+            raise Unavailable(str(error).partition(", Timeout:")[0]) from None
+        except OperationFailure as error:
+            if error.code in (_UNAUTHORIZED, _WRONG_PASSWORD):
+                reason = (error.details or {}).get("errmsg", "").partition(" to execute")[0]
+                raise AuthenticationError(
+                    reason, "check the user, the password and authSource; the user needs the role readWrite"
+                ) from None
+            raise
+
+    def open(self, timeout: float) -> Promises:
+        if self._client is None:
+            try:
+                self._client = pymongo.MongoClient(
+                    self._url,
+                    connect=False,
+                    tz_aware=True,
+                    minPoolSize=0,
+                    maxPoolSize=4,
+                    retryWrites=False,
+                    retryReads=False,
+                )
+            except (ConfigurationError, ValueError, OSError) as error:
+                raise UsageError(
+                    f"the URL cannot be used: {error}", "see MongoDB's format of connection strings"
+                ) from None
+        with self._within(timeout):
+            hello = self._client.admin.command("hello")
+        # A server without replicas has no read concerns but the default.
+        replicated = "setName" in hello or hello.get("msg") == "isdbgrid"
+        self._documents = self._client.get_default_database("tenure").get_collection(
+            "tenure_documents",
+            read_preference=pymongo.ReadPreference.PRIMARY,
+            write_concern=pymongo.WriteConcern("majority", j=True),
+            read_concern=ReadConcern("majority" if replicated else None),
+        )
+        self._newest = self._documents.with_options(read_concern=ReadConcern("linearizable" if replicated else None))
+        self.read("root", timeout)
+        return Promises("mongodb", poll_interval=1.0)
+
+    def read(self, key: str, timeout: float) -> Seen:
+        with self._within(timeout):
+            found = self._newest.find_one({"_id": f"{self.namespace}/{key}"})
+            now = self._client.admin.command("hello")["localTime"].timestamp()
+        return Seen(None, None, now) if found is None else Seen(found["value"].encode(), found["version"], now)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        old = {"_id": f"{self.namespace}/{key}", "version": version}
+        with self._within(timeout), contextlib.suppress(DuplicateKeyError):
+            if new is None:
+                if self._documents.delete_one(old).deleted_count:
+                    return True, Seen(None, None, None)
+            else:
+                written = {**old, "version": new.id, "value": new.value.decode()}
+                if (
+                    self._documents.insert_one(written)
+                    if version is None
+                    else self._documents.replace_one(old, written).matched_count
+                ):
+                    return True, Seen(new.value, new.id, None)
+        return False, self.read(key, timeout)
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        start = f"{self.namespace}/"
+        between = {"$gte": start + prefix, "$gt": f"{start}{cursor or ''}", "$lt": f"{start}{prefix}~"}
+        with self._within(timeout):
+            page = list(self._documents.find({"_id": between}, sort=[("_id", 1)], limit=PAGE))
+        found = {each["_id"].removeprefix(start): Seen(each["value"].encode(), each["version"], None) for each in page}
+        return found, max(found) if len(found) == PAGE else None
+
+    def close(self) -> None:
+        if self._client is not None:
+            # Closing ends the sessions on the server, which may be gone.
+            with pymongo.timeout(0.2):
+                self._client.close()

@@ -1,0 +1,194 @@
+"""MySQL and MariaDB: ``mysql://USER:PASSWORD@HOST:3306/DATABASE``, with the TLS options of the ``mysql`` command, and ``unix_socket``.
+
+It uses PyMySQL, which needs no compiler. The table ``tenure_epoch`` names the server that was last used, so a failover starts a new epoch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from tenure.core.errors import AuthenticationError, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.connections import Connections
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import FIRST_EPOCH, Document, Seen, Store
+
+with extra("mysql"):
+    import pymysql
+
+PAGE: Final = 250
+TABLES: Final = (
+    """CREATE TABLE IF NOT EXISTS tenure_documents (
+    namespace VARBINARY(40) NOT NULL, name VARBINARY(260) NOT NULL, version VARBINARY(16) NOT NULL, value MEDIUMBLOB NOT NULL,
+    PRIMARY KEY (namespace, name)
+) ENGINE=InnoDB""",
+    """CREATE TABLE IF NOT EXISTS tenure_epoch (
+    id INT PRIMARY KEY, server VARBINARY(300) NOT NULL, epoch VARBINARY(64) NOT NULL
+) ENGINE=InnoDB""",
+)
+_SERVER: Final = "CAST(CONCAT(@@server_id, ' ', @@hostname) AS BINARY)"
+_ROW: Final = "namespace = %(namespace)s AND name = %(key)s"
+_READ: Final = f"""SELECT value, version, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)), epoch, server = {_SERVER}, @@read_only
+FROM (SELECT 1) one LEFT JOIN tenure_epoch ON id = 1 LEFT JOIN tenure_documents ON {_ROW}"""
+# A statement that its client has given up must not wait on the server for long.
+_SESSION: Final = "SET SESSION innodb_lock_wait_timeout = 5, lock_wait_timeout = 5"
+_MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+_TLS: Final = ("ssl-mode", "ssl-ca", "ssl-cert", "ssl-key")
+_DUPLICATE, _NO_TABLE, _NO_DATABASE, _WRONG_PASSWORD = 1062, 1146, 1049, (1045, 1698)
+_FORBIDDEN: Final = (1044, 1142, 1143)
+
+
+def _tls(options: dict[str, str]) -> dict[str, Any]:
+    """PyMySQL's arguments for the options of the ``mysql`` command."""
+    mode, authority, certificate, key = (options.get(name) or options.get(name.replace("-", "_")) for name in _TLS)
+    mode = (mode or ("VERIFY_IDENTITY" if authority else "REQUIRED" if certificate else "PREFERRED")).upper()
+    if mode not in _MODES:
+        raise UsageError(f"ssl-mode={mode} is not known", f"give one of {', '.join(_MODES)}")
+    if mode in ("DISABLED", "PREFERRED"):
+        return {"ssl_disabled": mode == "DISABLED"}
+    if mode != "REQUIRED" and not authority:
+        raise UsageError(f"ssl-mode={mode} needs ssl-ca", "give the file with the certificate authority")
+    checks = {"verify_mode": mode != "REQUIRED", "check_hostname": mode == "VERIFY_IDENTITY"}
+    return {"ssl": {"ca": authority, **checks, **({"cert": certificate, "key": key} if certificate else {})}}
+
+
+class MysqlStore(Store):
+    """See ``Store``."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        found = parts(url, *_TLS, *(name.replace("-", "_") for name in _TLS), "unix_socket", "charset")
+        if not found.path:
+            raise UsageError("the URL names no database", "give mysql://USER:PASSWORD@HOST/DATABASE")
+        address = urlsplit(f"//{found.hosts}")
+        self._arguments: dict[str, Any] = {
+            "host": address.hostname, "port": address.port or 3306, "unix_socket": found.options.get("unix_socket"),
+            "user": found.user or None, "password": found.password.encode(), "database": found.path, **_tls(found.options),
+        }  # fmt: skip
+        self._connections: Connections[Any] = Connections(self._connect, lambda connection: connection.close())
+
+    def _connect(self, timeout: float) -> Any:
+        with self._explained():
+            return pymysql.connect(
+                **self._arguments, autocommit=True, init_command=_SESSION, program_name="tenure",
+                connect_timeout=timeout, read_timeout=timeout, write_timeout=timeout,
+            )  # fmt: skip
+
+    @contextlib.contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except pymysql.MySQLError as error:
+            code, text = error.args[0], str(error.args[-1])
+            if code in _WRONG_PASSWORD:
+                raise AuthenticationError(text, "check the user and the password in the URL") from None
+            if code == _NO_DATABASE:
+                raise UsageError(text, "create the database, or name another one in the URL") from None
+            if code in (*_FORBIDDEN, _NO_TABLE):
+                raise UsageError(text, f"let an administrator run:\n{self.setup()}") from None
+            raise
+
+    @contextlib.contextmanager
+    def _cursor(self, timeout: float) -> Iterator[Any]:
+        with self._explained(), self._connections.lend(timeout) as connection:
+            # PyMySQL has no public way to change the timeouts of an open connection.
+            connection._read_timeout = connection._write_timeout = timeout
+            yield connection.cursor()
+
+    def open(self, timeout: float) -> Promises:
+        with self._cursor(timeout) as cursor:
+            cursor.execute("SHOW TABLES LIKE 'tenure%'")
+            if not {("tenure_documents",), ("tenure_epoch",)} <= set(cursor.fetchall()):
+                for table in TABLES:
+                    cursor.execute(table)
+            self._read(cursor, "root")
+            cursor.execute(
+                "SHOW GLOBAL VARIABLES WHERE variable_name IN ('innodb_flush_log_at_trx_commit', 'wsrep_on')"
+            )
+            settings = dict(cursor.fetchall())
+        warnings = []
+        if settings["innodb_flush_log_at_trx_commit"] in ("0", "2"):
+            warnings.append("A crash of the server can lose leases unnoticed. Set innodb_flush_log_at_trx_commit=1.")
+        if settings.get("wsrep_on") == "ON":
+            warnings.append("This is a Galera cluster. Send all of tenure's connections to one node.")
+        return Promises("mysql", poll_interval=1.0, loss="noticed", records="may_go_back", warnings=tuple(warnings))
+
+    def setup(self) -> str:
+        grants = [
+            f"GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_{table} TO '{self._arguments['user'] or 'USER'}'"
+            for table in ("documents", "epoch")
+        ]
+        return "".join(f"{statement};\n" for statement in (*TABLES, *grants))
+
+    def _read(self, cursor: Any, key: str) -> Seen:
+        while True:
+            cursor.execute(_READ, {"namespace": self.namespace, "key": key})
+            value, version, microseconds, epoch, same_server, read_only = cursor.fetchone()
+            if read_only not in (0, "OFF"):
+                # It is no Unavailable: a swap may have come before it. The error also closes the connections to a former primary.
+                raise ConnectionError("the server is read-only, as a replica is; the URL must name the primary")
+            if same_server:
+                return Seen(value, None if version is None else version.decode(), microseconds / 1e6, epoch.decode())
+            if epoch is None:
+                cursor.execute(
+                    f"INSERT IGNORE INTO tenure_epoch VALUES (1, {_SERVER}, CONCAT('{FIRST_EPOCH}', UUID()))"
+                )
+            else:
+                cursor.execute(
+                    f"UPDATE tenure_epoch SET server = {_SERVER}, epoch = UUID() WHERE epoch = %s", (epoch.decode(),)
+                )
+
+    def read(self, key: str, timeout: float) -> Seen:
+        with self._cursor(timeout) as cursor:
+            return self._read(cursor, key)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        if new is None:
+            sql = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = %(old)s"
+        elif version is None:
+            sql = "INSERT INTO tenure_documents VALUES (%(namespace)s, %(key)s, %(id)s, %(value)s)"
+        else:
+            sql = f"UPDATE tenure_documents SET version = %(id)s, value = %(value)s WHERE {_ROW} AND version = %(old)s"
+        value, written = (None, None) if new is None else (new.value, new.id)
+        with self._cursor(timeout) as cursor:
+            try:
+                swapped = cursor.execute(
+                    sql,
+                    {
+                        "namespace": self.namespace,
+                        "key": key,
+                        "old": version,
+                        "id": written,
+                        "value": value and value.decode(),
+                    },
+                )
+            except pymysql.IntegrityError as error:
+                if error.args[0] != _DUPLICATE:
+                    raise
+                swapped = 0
+            # The same connection leads to the same server, so this is the epoch of the write.
+            return (
+                (True, self._read(cursor, "")._replace(value=value, version=written))
+                if swapped
+                else (False, self._read(cursor, key))
+            )
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        with self._cursor(timeout) as rows:
+            epoch = self._read(rows, "").epoch
+            rows.execute(
+                "SELECT name, value, version FROM tenure_documents"
+                f" WHERE namespace = %s AND name >= %s AND name < %s AND name > %s ORDER BY name LIMIT {PAGE}",
+                (self.namespace, prefix, prefix + "~", cursor or ""),
+            )
+            found = {
+                key.decode(): Seen(value, version.decode(), None, epoch) for key, value, version in rows.fetchall()
+            }
+        return found, max(found) if len(found) == PAGE else None
+
+    def close(self) -> None:
+        self._connections.close()

@@ -1,0 +1,139 @@
+"""ZooKeeper: ``zookeeper://USER:PASSWORD@HOST:2181,HOST:2181/PATH``, or ``zookeeper+tls://`` with ``ca``, ``certfile`` and ``keyfile``.
+
+It uses kazoo, and only persistent nodes: the end of a session ends no lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Iterator
+from typing import Any, Final
+
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.promises import Promises
+from tenure.core.runtime.extras import extra
+from tenure.stores.connections import Connections
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import Document, Seen, Store
+
+with extra("zookeeper"):
+    from kazoo.client import KazooClient
+    from kazoo.exceptions import AuthFailedError, BadVersionError, NoAuthError, NodeExistsError, NoNodeError
+    from kazoo.security import make_digest_acl
+
+PAGE: Final = 100
+# kazoo logs the password at the level DEBUG. This logger is not among the application's.
+_SILENT: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
+
+
+def _disconnect(client: Any) -> None:
+    """kazoo waits for a silent server without a limit of ours, so another thread does that."""
+
+    def stop() -> None:
+        client.stop()
+        client.close()
+
+    thread = threading.Thread(target=stop, name="tenure-store-closer", daemon=True)
+    thread.start()
+    thread.join(0.1)
+
+
+class ZookeeperStore(Store):
+    """See ``Store``."""
+
+    reuses_versions = True
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        found = parts(url, "ca", "certfile", "keyfile")
+        if not found.hosts:
+            raise UsageError("the URL names no host", "give one, such as 127.0.0.1:2181")
+        if found.options and not found.tls("tls"):
+            raise UsageError("a certificate is given, but the URL does not ask for TLS", "add +tls to its scheme")
+        self._arguments: dict[str, Any] = {"hosts": found.hosts, "use_ssl": found.tls("tls"), **found.options}
+        if found.tls("tls"):
+            # kazoo ignores a certificate that comes without a key file.
+            self._arguments.update(
+                check_hostname=True, keyfile=found.options.get("keyfile") or found.options.get("certfile")
+            )
+        if found.user:
+            self._arguments["auth_data"] = [("digest", f"{found.user}:{found.password}")]
+            self._arguments["default_acl"] = [make_digest_acl(found.user, found.password, all=True)]
+        self._parent = f"/{found.path or 'tenure'}/{namespace}"
+        self._connections: Connections[Any] = Connections(self._connect, _disconnect)
+
+    def _connect(self, timeout: float) -> Any:
+        client = KazooClient(**self._arguments, logger=_SILENT, connection_retry={"max_tries": -1, "max_delay": 1.0})
+        if not client.start_async().wait(timeout):
+            _disconnect(client)
+            raise Unavailable("no server accepted a session in time; with TLS, check the certificates")
+        return client
+
+    @contextlib.contextmanager
+    def _client(self, timeout: float) -> Iterator[Any]:
+        try:
+            with self._connections.lend(timeout) as client:
+                yield client
+        except (NoAuthError, AuthFailedError):
+            raise AuthenticationError(
+                f"this account may not use {self._parent}", "check the user and the password in the URL"
+            ) from None
+
+    def _path(self, key: str) -> str:
+        return f"{self._parent}/~{key.replace('/', '~')}"
+
+    def _catch_up(self, client: Any, timeout: float) -> float:
+        """A follower can be behind. After a write of our own, it is not. The write also tells the leader's time."""
+        try:
+            return float(client.set_async(self._parent, b"").get(timeout=timeout).mtime / 1000)
+        except NoNodeError:
+            client.ensure_path_async(self._parent).get(timeout=timeout)
+            return self._catch_up(client, timeout)
+
+    def open(self, timeout: float) -> Promises:
+        self.read("root", timeout)
+        return Promises("zookeeper", poll_interval=1.0)
+
+    def read(self, key: str, timeout: float) -> Seen:
+        with self._client(timeout) as client:
+            now = self._catch_up(client, timeout)
+            try:
+                value, stat = client.get_async(self._path(key)).get(timeout=timeout)
+            except NoNodeError:
+                return Seen(None, None, now)
+            return Seen(value or b"", stat.version, now)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        with self._client(timeout) as client, contextlib.suppress(BadVersionError, NodeExistsError, NoNodeError):
+            if new is None:
+                client.delete_async(self._path(key), version).get(timeout=timeout)
+                return True, Seen(None, None, None)
+            if version is None:
+                _, stat = client.create_async(self._path(key), new.value, include_data=True).get(timeout=timeout)
+            else:
+                stat = client.set_async(self._path(key), new.value, version).get(timeout=timeout)
+            return True, Seen(new.value, stat.version, stat.mtime / 1000)
+        return False, self.read(key, timeout)
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        """The cursor is the list of the keys that are left."""
+        with self._client(timeout) as client:
+            self._catch_up(client, timeout)
+            if not isinstance(cursor, list):
+                children = client.get_children_async(self._parent).get(timeout=timeout)
+                cursor = [
+                    child[1:].replace("~", "/")
+                    for child in children
+                    if child.startswith("~" + prefix.replace("/", "~"))
+                ]
+            found = {}
+            for key, reply in [(key, client.get_async(self._path(key))) for key in cursor[:PAGE]]:
+                with contextlib.suppress(NoNodeError):
+                    value, stat = reply.get(timeout=timeout)
+                    found[key] = Seen(value or b"", stat.version, None)
+        return found, cursor[PAGE:] or None
+
+    def close(self) -> None:
+        self._connections.close()

@@ -1,0 +1,30 @@
+"""A real etcd, as a store and behind Kubernetes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.stores.support_providers import certificates, http
+from tests.stores.support_servers import Server
+from tests.support_cluster import free_ports
+
+
+class Etcd(Server):
+    def __init__(self, tls: bool = False) -> None:
+        super().__init__()
+        self.authority = certificates(self.home) if tls else None
+        self.address = f"http{'s' * tls}://127.0.0.1:{self.port}"
+        self.url = f"etcd://127.0.0.1:{self.port}"
+        self.command = ["etcd", "--listen-client-urls", self.address, "--advertise-client-urls", self.address]
+        self.command += [
+            "--listen-peer-urls",
+            f"http://127.0.0.1:{free_ports(1)[0]}",
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+        ]
+        self.command += ["--cert-file=server.pem", "--key-file=server.pem"] * tls
+
+    def ask(self, *words: Any) -> Any:
+        if not words:
+            return http("GET", f"{self.address}/health", None, self.authority)
+        return http("POST", f"{self.address}/v3/{words[0]}", words[1], self.authority)

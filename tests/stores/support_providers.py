@@ -1,0 +1,117 @@
+"""What the tests of the further providers share."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import ssl
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+
+import tenure
+from tenure.testing import StoreContract
+from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_servers import Server
+
+PASSWORD = "hunter2-secret"
+
+
+def lacks(store: str, reason: str) -> None:
+    """Skip. For a store that ``REQUIRED_STORES`` names, fail instead."""
+    if store in os.environ.get("REQUIRED_STORES", "").split():
+        pytest.fail(reason)
+    pytest.skip(reason)
+
+
+def needs(store: str, library: str, *programs: str) -> None:
+    missing = [name for name in programs if not shutil.which(name, os.F_OK, f"{os.environ['PATH']}:/usr/sbin")]
+    if missing := missing + [library] * (importlib.util.find_spec(library) is None):
+        lacks(store, f"{missing[0]} is not installed")
+
+
+def certificates(directory: str) -> str:
+    """Write ``ca.crt``, and ``server.pem`` with the key and the certificate for 127.0.0.1. Returns the first one's path."""
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(f"{directory}/ca.crt")
+    issued = authority.issue_cert("127.0.0.1")
+    # Java reads only PKCS 8.
+    key = load_pem_private_key(issued.private_key_pem.bytes(), None).private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
+    )
+    Path(directory, "server.pem").write_bytes(key + issued.cert_chain_pems[0].bytes())
+    return f"{directory}/ca.crt"
+
+
+def http(method: str, url: str, body: object = None, authority: str | None = None, token: str = "") -> Any:
+    headers = {"Content-Type": "application/json", **({"Authorization": token} if token else {})}
+    request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers, method=method)
+    try:
+        with urllib.request.urlopen(request, timeout=10, context=ssl.create_default_context(cafile=authority)) as reply:
+            text = reply.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            raise OSError(error.read()) from None
+    return json.loads(text) if text.startswith((b"{", b"[")) else text
+
+
+def take_and_release(coordinator: tenure.Coordinator) -> None:
+    lease = coordinator.acquire("a")
+    assert lease is not None
+    lease.release()
+
+
+def refusal(url: str, kind: type[Exception], timeout: float = 10.0) -> str:
+    """The error that a first lease gets. It must not show the password."""
+    with pytest.raises(kind) as caught, tenure.connect(url, timeout=timeout) as coordinator:
+        coordinator.acquire("refused")
+    text = f"{caught.value} {caught.value!r}"
+    assert PASSWORD not in text
+    return text
+
+
+@contextlib.contextmanager
+def frozen(server: Server) -> Iterator[None]:
+    assert server.process is not None
+    server.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, server.process.pid, os.WSTOPPED)
+    try:
+        yield
+    finally:
+        server.process.send_signal(signal.SIGCONT)
+
+
+class ServerContract(StoreContract):
+    """The contract, and the faults of a server. The fixture ``server`` has a ``url``."""
+
+    restarts = True
+    gives_up_s = 2.0
+
+    @pytest.fixture
+    def store_url(self, server: Any) -> str:
+        return str(server.url)
+
+    def test_call_to_a_frozen_server_ends_and_the_next_one_works(self, server: Any) -> None:
+        with self.opened(server.url) as store:
+            with frozen(server):
+                began = time.monotonic()
+                with pytest.raises(Exception) as caught:  # noqa: PT011
+                    store.read("n/a", 0.3)
+                assert "time" in repr(caught.value).lower()
+                assert time.monotonic() - began < self.gives_up_s
+            assert store.read("n/a", 10.0).value is None
+
+    def test_one_holder_at_a_time_under_kills_freezes_and_a_restart(self, server: Any, tmp_path: Path) -> None:
+        url = f"{server.url}{'&' if '?' in server.url else '?'}namespace=kills"
+        one_holder_at_a_time(url, tmp_path, server.restart if self.restarts else None)

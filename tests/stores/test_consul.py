@@ -1,0 +1,80 @@
+"""Consul as the store, against a real server with TLS and ACLs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.errors import AuthenticationError
+from tenure.stores import lookup
+from tests.stores.support_providers import (
+    PASSWORD,
+    ServerContract,
+    certificates,
+    http,
+    needs,
+    refusal,
+    take_and_release,
+)
+from tests.stores.support_servers import Server
+from tests.support_cluster import free_ports
+
+
+class Consul(Server):
+    def __init__(self) -> None:
+        super().__init__()
+        self.authority = certificates(self.home)
+        self.url = f"consul+https://127.0.0.1:{self.port}?ca_file={self.authority}"
+        ports = dict(
+            zip(("server", "serf_lan"), free_ports(2), strict=True), https=self.port, http=-1, dns=-1, serf_wan=-1
+        )
+        settings = {
+            "ports": ports, "cert_file": "server.pem", "key_file": "server.pem", "disable_update_check": True,
+            "performance": {"raft_multiplier": 1}, "primary_datacenter": "dc1",
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": "admin"}},
+        }  # fmt: skip
+        Path(self.home, "consul.json").write_text(json.dumps(settings))
+        self.command = [
+            "consul",
+            "agent",
+            "-server",
+            "-bootstrap",
+            "-bind=127.0.0.1",
+            "-data-dir=data",
+            "-config-file=consul.json",
+        ]
+
+    def ask(self, *words: Any) -> Any:
+        path, body = words or ("acl/policies", None)
+        return http(
+            "PUT" if body else "GET", f"https://127.0.0.1:{self.port}/v1/{path}", body, self.authority, "Bearer admin"
+        )
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Consul]:
+    needs("consul", "urllib3", "consul")
+    with Consul().running() as consul:
+        consul.ask("acl/policy", {"Name": "tenure", "Rules": lookup.find("consul://").store().setup()})
+        consul.url += "&token=" + consul.ask("acl/token", {"Policies": [{"Name": "tenure"}]})["SecretID"]
+        yield consul
+
+
+class TestConsul(ServerContract):
+    pass
+
+
+def test_variables_of_consul_name_the_server_and_the_token(server: Consul, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", f"https://127.0.0.1:{server.port}")
+    monkeypatch.setenv("CONSUL_CACERT", server.authority)
+    monkeypatch.delenv("CONSUL_HTTP_TOKEN", raising=False)
+    assert 'key_prefix "tenure/"' in refusal("consul://", AuthenticationError)
+    assert "403" in refusal(f"consul://?token={PASSWORD}", AuthenticationError)
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", server.url.rpartition("=")[2])
+    with tenure.connect("consul://") as coordinator:
+        take_and_release(coordinator)

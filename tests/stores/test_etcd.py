@@ -1,0 +1,68 @@
+"""etcd as the store, against a real server."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+
+import pytest
+
+import tenure
+from tenure.errors import AuthenticationError
+from tests.stores.support_etcd import Etcd
+from tests.stores.support_providers import PASSWORD, ServerContract, needs, refusal, take_and_release
+from tests.support_cluster import free_ports
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Etcd]:
+    needs("etcd", "urllib3", "etcd")
+    with Etcd().running() as etcd:
+        yield etcd
+
+
+class TestEtcd(ServerContract):
+    pass
+
+
+def test_next_host_is_used_when_one_is_down(server: Etcd) -> None:
+    with tenure.connect(f"etcd://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{server.port}") as coordinator:
+        take_and_release(coordinator)
+
+
+@pytest.mark.usefixtures("server")
+def test_tls_and_an_account_whose_token_ends_with_a_restart() -> None:
+    with Etcd(tls=True).running() as etcd:
+        for name in ("root", "shop"):
+            etcd.ask("auth/user/add", {"name": name, "password": PASSWORD})
+            etcd.ask("auth/role/add", {"name": name})
+            etcd.ask("auth/user/grant", {"user": name, "role": name})
+        first, last = (base64.b64encode(key).decode() for key in (b"/tenure/", b"/tenure0"))
+        etcd.ask(
+            "auth/role/grant", {"name": "shop", "perm": {"permType": "READWRITE", "key": first, "range_end": last}}
+        )
+        etcd.ask("auth/enable", {})
+        url = f"etcd+https://shop:{PASSWORD}@127.0.0.1:{etcd.port}"
+        trusted = f"?cacert={etcd.authority}"
+        assert "CERTIFICATE_VERIFY_FAILED" in refusal(url, tenure.CoordinationError, 1.0)
+        assert "password" in refusal(url.replace(PASSWORD, PASSWORD * 2) + trusted, AuthenticationError)
+        assert "readwrite /other/" in refusal(f"{url}/other{trusted}", tenure.UsageError)
+        with tenure.connect(url + trusted) as coordinator:
+            take_and_release(coordinator)
+            etcd.restart()
+            take_and_release(coordinator)
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [
+        ("etcd://", "names no host"),
+        ("etcd+tsl://127.0.0.1", "+https"),
+        ("etcd://127.0.0.1?cacert=ca.crt", "+https"),
+        ("etcd://127.0.0.1?ca=ca.crt", "cacert"),
+        (f"etcd://shop:{PASSWORD}/x@127.0.0.1", "percent-encode"),
+    ],
+)
+def test_wrong_url_gets_advice(url: str, advice: str) -> None:
+    assert advice in refusal(url, tenure.UsageError)

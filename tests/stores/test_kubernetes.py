@@ -1,0 +1,116 @@
+"""Kubernetes Leases as the store, against a real API server. tenure's account has only the Role that tenure prints."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml  # type: ignore[import-untyped]
+
+import tenure
+from tenure.errors import AuthenticationError
+from tenure.stores import lookup
+from tests.house import ROOT
+from tests.stores.support_etcd import Etcd
+from tests.stores.support_providers import PASSWORD, ServerContract, certificates, http, needs, refusal
+from tests.stores.support_servers import Server
+
+
+class ApiServer(Server):
+    patience_s = 60.0
+
+    def __init__(self, etcd: Etcd) -> None:
+        super().__init__()
+        self.authority = certificates(self.home)
+        Path(self.home, "tokens").write_text("admin,admin,1,system:masters\n")
+        self.url = f"kubernetes://?kubeconfig={self.home}/config"
+        self.token = ""
+        # With fewer garbage collections, it starts sooner.
+        self.command = f"""env GOGC=400 kube-apiserver --bind-address 127.0.0.1 --secure-port {self.port} --etcd-servers {etcd.address}
+            --tls-cert-file server.pem --tls-private-key-file server.pem --token-auth-file tokens --authorization-mode RBAC
+            --advertise-address 192.0.2.1 --endpoint-reconciler-type none --watch-cache=false --service-account-issuer test
+            --service-account-key-file server.pem --service-account-signing-key-file server.pem""".split()
+
+    def ask(self, *words: Any) -> Any:
+        path, body = (*words, None)[:2] if words else ("/readyz", None)
+        return http(
+            "POST" if body else "GET", f"https://127.0.0.1:{self.port}{path}", body, self.authority, "Bearer admin"
+        )
+
+    def kubeconfig(self, path: Path, token: str) -> str:
+        cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": self.authority}
+        contexts = [
+            {"name": name, "context": {"cluster": "c", "user": "u", "namespace": name}} for name in ("shop", "default")
+        ]
+        users = [{"name": "u", "user": {"token": token}}]
+        path.write_text(
+            json.dumps(
+                {
+                    "clusters": [{"name": "c", "cluster": cluster}],
+                    "users": users,
+                    "contexts": contexts,
+                    "current-context": "shop",
+                }
+            )
+        )
+        return f"kubernetes://?kubeconfig={path}"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ApiServer]:
+    needs("kubernetes", "kubernetes", "kube-apiserver", "etcd")
+    with Etcd().running() as etcd, ApiServer(etcd).running() as api:
+        api.ask("/api/v1/namespaces", {"metadata": {"name": "shop"}})
+        api.ask("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "default"}})
+        for each in yaml.safe_load_all(lookup.find("kubernetes://").store().setup()):
+            api.ask(f"/apis/rbac.authorization.k8s.io/v1/namespaces/shop/{each['kind'].lower()}s", each)
+        api.token = api.ask("/api/v1/namespaces/shop/serviceaccounts/default/token", {"spec": {}})["status"]["token"]
+        api.kubeconfig(Path(api.home, "config"), api.token)
+        yield api
+
+
+class TestKubernetes(ServerContract):
+    pass
+
+
+def test_pod_uses_its_service_account_and_kubectl_shows_the_holder(
+    server: ApiServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, text in {
+        "token": server.token,
+        "namespace": "shop",
+        "ca.crt": Path(server.authority).read_text(),
+    }.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr("tenure.stores.providers.kubernetes.SERVICE_ACCOUNT", str(tmp_path))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "absent"))
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    assert "set KUBECONFIG" in refusal("kubernetes://", tenure.UsageError)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.port))
+    with tenure.connect("kubernetes://", namespace="pod") as coordinator:
+        lease = coordinator.acquire("Nightly_Report")
+        assert lease is not None
+        found = server.ask(
+            "/apis/coordination.k8s.io/v1/namespaces/shop/leases?labelSelector=tenure/namespace=pod,tenure/kind=n"
+        )
+        (item,) = found["items"]
+        assert item["metadata"]["name"].startswith("tenure-n-nightly-report-")
+        assert item["spec"]["holderIdentity"] == lease.node_id
+        lease.release()
+
+
+def test_account_without_the_role_is_shown_the_role(server: ApiServer) -> None:
+    shipped = (ROOT / "deploy/kubernetes/leases-role.yaml").read_text()
+    assert shipped.strip() in refusal(f"{server.url}&context=default", tenure.UsageError)
+    assert "forbidden" in refusal(server.url.replace("://", "://default"), tenure.UsageError)
+
+
+def test_wrong_token_and_broken_kubeconfig_are_reported_without_the_token(server: ApiServer, tmp_path: Path) -> None:
+    url = server.kubeconfig(tmp_path / "config", PASSWORD)
+    assert "401" in refusal(url, AuthenticationError)
+    (tmp_path / "config").write_text(f"token: [{PASSWORD}")
+    assert "no cluster is configured" in refusal(url, tenure.UsageError)

@@ -1,0 +1,64 @@
+"""MongoDB as the store, against real servers: a replica set of one member, and a server without replicas."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.errors import AuthenticationError
+from tests.stores.support_providers import PASSWORD, ServerContract, needs, refusal, take_and_release
+from tests.stores.support_servers import Server
+from tests.support import eventually
+
+
+class Mongodb(Server):
+    patience_s = 60.0
+
+    def __init__(self, *options: str) -> None:
+        super().__init__()
+        self.url = f"mongodb://127.0.0.1:{self.port}/shop?w=0&readPreference=secondary"
+        self.command = [
+            "mongod",
+            "--dbpath=.",
+            "--bind_ip=127.0.0.1",
+            f"--port={self.port}",
+            "--nounixsocket",
+            *options,
+        ]
+
+    def ask(self, *words: Any) -> Any:
+        with importlib.import_module("pymongo").MongoClient(
+            "127.0.0.1", self.port, directConnection=True, timeoutMS=10000
+        ) as client:
+            return client.admin.command(*words or ["hello"])
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Mongodb]:
+    needs("mongodb", "pymongo", "mongod")
+    with Mongodb("--replSet=one").running() as started:
+        started.ask("replSetInitiate")
+        eventually(lambda: started.ask()["isWritablePrimary"], 30.0, "the member is the primary")
+        yield started
+
+
+class TestMongodb(ServerContract):
+    pass
+
+
+@pytest.mark.usefixtures("server")
+def test_server_without_replicas_works_with_the_right_password() -> None:
+    with Mongodb().running() as alone:
+        roles = [{"role": "readWrite", "db": "tenure"}]
+        alone.ask({"createUser": "app", "pwd": PASSWORD, "roles": roles, "writeConcern": {"j": True}})
+        alone.command.append("--auth")
+        alone.restart()
+        url = f"mongodb://app:{PASSWORD}@127.0.0.1:{alone.port}"
+        assert "authSource" in refusal(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
+        assert "readWrite" in refusal(f"{url}/other?authSource=admin", AuthenticationError)
+        with tenure.connect(url) as coordinator:
+            take_and_release(coordinator)

@@ -1,0 +1,107 @@
+"""MySQL and MariaDB as the store, against real servers."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.errors import AuthenticationError
+from tenure.stores import FIRST_EPOCH, lookup
+from tests.stores.support_providers import (
+    PASSWORD,
+    ServerContract,
+    certificates,
+    lacks,
+    needs,
+    refusal,
+    take_and_release,
+)
+from tests.stores.support_servers import Server, program
+
+
+class Mysql(Server):
+    patience_s = 60.0
+
+    def __init__(self, kind: str) -> None:
+        name = {"mysql": "mysqld", "mariadb": "mariadbd"}[kind]
+        needs(kind, "pymysql", name)
+        if kind == "mysql" and b"MariaDB" in subprocess.check_output([program(name), "--version"]):
+            lacks(kind, "mysqld is MariaDB's")
+        super().__init__()
+        self.kind, self.authority = kind, certificates(self.home)
+        self.url = f"{kind}+pymysql://root@127.0.0.1:{self.port}/shop"
+        self.command = [
+            program(name),
+            "--no-defaults",
+            f"--datadir={self.home}/data",
+            *["--user=root"] * (os.getuid() == 0),
+        ]
+        os.mkdir(f"{self.home}/data")
+        initialize = "--initialize-insecure" if kind == "mysql" else "--bootstrap"
+        subprocess.run([*self.command, initialize], input=b"", capture_output=True, check=True)
+        self.command += ["--bind-address=127.0.0.1", f"--port={self.port}", f"--socket={self.home}/socket"]
+        self.command += [f"--ssl-cert={self.home}/server.pem", f"--ssl-key={self.home}/server.pem"]
+        self.command += ["--mysqlx=OFF" if kind == "mysql" else "--skip-grant-tables"]
+
+    def ask(self, *words: Any) -> Any:
+        with importlib.import_module("pymysql").connect(
+            host="127.0.0.1", port=self.port, user="root", autocommit=True
+        ) as connection:
+            for statement in words:
+                connection.cursor().execute(statement)
+
+
+@pytest.fixture(scope="module", params=["mysql", "mariadb"])
+def server(request: pytest.FixtureRequest) -> Iterator[Mysql]:
+    with Mysql(request.param).running() as started:
+        started.ask("CREATE DATABASE shop")
+        yield started
+
+
+class TestMysql(ServerContract):
+    def test_every_change_of_server_starts_a_new_epoch(self, server: Mysql) -> None:
+        server.ask("CREATE DATABASE moves", "SET GLOBAL server_id = 1")
+        with self.opened(server.url.replace("shop", "moves")) as store:
+            epochs = [store.read("n/a", 5.0).epoch]
+        for server_id in (2, 1):
+            server.ask(f"SET GLOBAL server_id = {server_id}")
+            with self.opened(server.url.replace("shop", "moves")) as store:
+                epochs.append(store.read("n/a", 5.0).epoch)
+        assert len(set(epochs)) == 3
+        assert [epoch.startswith(FIRST_EPOCH) for epoch in epochs] == [True, False, False]
+
+
+def test_replica_is_refused(server: Mysql) -> None:
+    server.ask("SET GLOBAL read_only = 1")
+    try:
+        assert "must name the primary" in refusal(server.url, tenure.Unavailable, 1.0)
+    finally:
+        server.ask("SET GLOBAL read_only = 0")
+
+
+def test_certificate_is_checked_if_the_url_asks(server: Mysql, tmp_path: os.PathLike[str]) -> None:
+    assert "CERTIFICATE_VERIFY_FAILED" in refusal(
+        f"{server.url}?ssl-ca={certificates(str(tmp_path))}", tenure.Unavailable, 1.0
+    )
+    for options in (f"ssl_ca={server.authority}", "ssl-mode=REQUIRED"):
+        with tenure.connect(f"{server.url}?{options}") as coordinator:
+            take_and_release(coordinator)
+
+
+@pytest.mark.parametrize("server", ["mysql"], indirect=True)
+def test_account_that_may_not_create_tables_works_after_the_printed_sql(server: Mysql) -> None:
+    server.ask(
+        "CREATE DATABASE locked", f"CREATE USER app IDENTIFIED BY '{PASSWORD}'", "GRANT SELECT ON locked.* TO app"
+    )
+    url = f"mysql://app:{PASSWORD}@127.0.0.1:{server.port}/locked"
+    assert "Access denied" in refusal(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
+    assert "CREATE TABLE IF NOT EXISTS tenure_documents" in refusal(url, tenure.UsageError)
+    server.ask("USE locked", *lookup.find(url).store().setup().split(";")[:-1])
+    with tenure.connect(url) as coordinator:
+        take_and_release(coordinator)
