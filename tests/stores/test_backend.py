@@ -69,6 +69,14 @@ def test_lost_answer_of_a_grant_is_settled(coordinator: tenure.Coordinator, monk
     assert [period.token for period in coordinator.lease_history("job")] == [lease.token]
 
 
+def test_grant_that_was_revoked_before_its_caller_heard_of_it_is_not_used(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tenure.connect(url) as operator:
+        lose_next_answer(monkeypatch, "n/", lambda: operator.revoke("job"))
+        held(coordinator).verify()
+
+
 def test_repeated_release_and_revocation_spare_the_successor(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +87,7 @@ def test_repeated_release_and_revocation_spare_the_successor(
         successors[0].verify()
         lose_next_answer(monkeypatch, "n/", lambda: successors.append(held(other)))
         assert coordinator.revoke("job", force=True) == 1
-        assert successors[1].release()
+        assert [lease.release() for lease in successors] == [False, True]
 
 
 def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,6 +99,7 @@ def test_holder_keeps_its_name_through_truncate(url: str) -> None:
         lease.verify()
 
 
+@pytest.mark.long
 def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: Postgres, url: str) -> None:
     with tenure.connect(url, timeout=3) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
         query = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND query NOT LIKE 'LISTEN%%' AND query <> ''"

@@ -40,6 +40,7 @@ class TestValkey(StoreContract):
             yield valkey.url.replace("redis:", "valkey:")
 
 
+@pytest.mark.long
 class TestCluster(StoreContract):
     """The URL names a node that has no slot."""
 
@@ -137,6 +138,7 @@ def test_outage_is_unavailable_and_ends_the_lease() -> None:
             coordinator.acquire("job")
 
 
+@pytest.mark.long
 def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:
     url = f"redis://app:right-horse@127.0.0.1:{server.port}?grace=0&namespace=acl"
     server.ask(*command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split())
@@ -148,6 +150,7 @@ def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: R
     assert "horse" not in str(raised.value)
 
 
+@pytest.mark.long
 def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
     with Redis("maxmemory 64mb", "maxmemory-policy allkeys-lru").running() as own:
         examined = command("doctor", "--connect", own.url)

@@ -130,7 +130,7 @@ class LeaseRules:
         self.names.tidy(body, spare=claim.id)
         if mine := holder(body, claim.id):
             # The answer to an earlier attempt was lost.
-            if self._stands(claim, mine, draft.seen.epoch):
+            if self._stands(claim, mine, draft.seen.epoch) and "revoked" not in mine:
                 mine.update(documents.stamp(spec.lease_ms / 1000))
                 return mine
             self.names.drop(body, mine)
