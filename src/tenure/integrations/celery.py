@@ -118,6 +118,7 @@ class Scheduler(beat.Scheduler):
             self._coordinator = connect_as_configured(
                 {"TENURE_CONNECT": conf.get("tenure_connect"), "TENURE_SECRET_FILE": conf.get("tenure_secret_file")}
             )
+        if self._listing is None:
             self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)
         latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S)))
         self._reach_broker()
