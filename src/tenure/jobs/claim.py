@@ -124,7 +124,7 @@ class Claim:
         if self._clock() - self._looked >= self.job.poll:
             try:
                 if await self.ledger.ended(self.run):
-                    raise Gone("it was cancelled")
+                    raise Gone("it was cancelled, or a successor has finished it")
                 self._paused = await self.job.paused(self.run)
             except CoordinationError as error:
                 raise Gone(error) from error
