@@ -33,7 +33,8 @@ def postgres() -> Iterator[str]:
 
 
 @contextmanager
-def running_postgres() -> Iterator[str]:
+def running_postgres(port: int | None = None) -> Iterator[str]:
+    """Gives the address of its Unix socket. With a ``port`` it also listens on 127.0.0.1, and keeps fsync on, as a store must."""
     psycopg, programs = pytest.importorskip("psycopg"), find_programs()
     # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
     user = "nobody" if os.getuid() == 0 else None
@@ -43,9 +44,10 @@ def running_postgres() -> Iterator[str]:
         data = f"{home}/data"
         initialize = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", data]
         subprocess.run(initialize, user=user, cwd=home, stdout=subprocess.DEVNULL, check=True)
-        command = [f"{programs}/postgres", "-D", data, "-k", home, "-c", "listen_addresses=", "-c", "fsync=off"]
+        command = [f"{programs}/postgres", "-D", data, "-k", home]
+        command += ["-h", "127.0.0.1", "-p", str(port)] if port else ["-h", "", "-c", "fsync=off"]
         with subprocess.Popen(command, user=user, cwd=home, stderr=subprocess.DEVNULL) as server:
-            address = f"postgresql://shop@/postgres?host={home}"
+            address = f"postgresql://shop@/postgres?host={home}" + (f"&port={port}" if port else "")
 
             def answers() -> bool:
                 with suppress(psycopg.OperationalError), psycopg.connect(address):

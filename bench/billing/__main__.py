@@ -18,11 +18,12 @@ from bench.billing.books import SCHEMA, count
 from bench.billing.director import WORKERS, Director
 from bench.billing.service import Payments
 from bench.report import say
-from tenure.testing import NodeGroup
+from tenure.testing import NodeGroup, free_ports
 from tests.support_postgres import running_postgres
 
 STALLED_S = 60
 BAR = 30
+ONE_SERVER = "postgresql"
 
 DESCRIPTION = f"""\
 Bills customers through an HTTP service and writes their invoices to PostgreSQL, while everything fails.
@@ -38,6 +39,8 @@ It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psy
     python -m bench.billing --items 1000 --kills 20     a first look
     python -m bench.billing                             all of it
     python -m bench.billing --no-keys                   a service that knows no idempotency keys
+    python -m bench.billing --items 10000 --kills 100 --connect postgresql
+                                                        no nodes: the new PostgreSQL server is the only one
 """
 
 
@@ -66,6 +69,8 @@ def parse() -> argparse.Namespace:
         parser.error("give at least 200 items, and 10 for each kill")
     if options.connect == "local":
         parser.error("the workers are processes, and cannot share local: give nodes or a URL")
+    if options.connect == ONE_SERVER and options.database:
+        parser.error("--connect postgresql starts a server: with --database, give --connect a URL")
     return options
 
 
@@ -128,7 +133,12 @@ def main() -> int:
         directory.mkdir(parents=True, exist_ok=True)
         group = None if options.connect else stack.enter_context(NodeGroup(directory))
         options.connect = group.endpoints if group else options.connect
-        options.database = options.database or stack.enter_context(running_postgres())
+        if options.database is None:
+            (port,) = free_ports(1)
+            options.database = stack.enter_context(running_postgres(port))
+            if options.connect == ONE_SERVER:
+                # On TCP, so that a worker can be cut off from it.
+                options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
         database = stack.enter_context(psycopg.connect(options.database, autocommit=True))
         database.execute(SCHEMA)
         service = stack.enter_context(Payments(not options.no_keys, options.latency, options.seed))

@@ -98,6 +98,8 @@ class Director:
         """The customers in doubt, once nothing else is left to do. Until then None."""
         jobs = self.coordinator.jobs
         with suppress(tenure.Unavailable):
+            for run in jobs.runs("billing", state="failed"):
+                raise SystemExit(f"\nrun {run.id} has failed: {run.error}")
             if not self._timers and {run.id for run in jobs.runs("billing", state="done")} >= set(map(str, (*range(TENANTS), *LEAVING))):
                 left = list(jobs.runs("billing"))
                 if all(run.state == "in_doubt" for run in left):
@@ -169,6 +171,8 @@ class Director:
         """What an operator does after the rollback: give the runs of release 2 to release 1."""
         if any(self._spared.get(worker.pid) == float("inf") for worker in self._workers):
             return False
+        # These runs have waited for the operator, not for a successor.
+        self.service.killed_at.clear()
         jobs = self.coordinator.jobs
         try:
             for run in jobs.runs():

@@ -42,8 +42,8 @@ class Payments(ThreadingHTTPServer):
     def charge(self, tenant: int, customer: int, pid: int, key: str) -> int:
         with self._lock:
             before, now = self.last_caller.get(tenant, pid), time.monotonic()
-            if before != pid and before in self.killed_at:
-                self.takeovers.append(now - self.killed_at[before])
+            if before != pid and (killed_at := self.killed_at.get(before)):
+                self.takeovers.append(now - killed_at)
             self.last_caller[tenant], self.called_at[pid] = pid, now
             if self._knows_keys and key in self._keys:
                 self.repeats += 1
