@@ -19,12 +19,12 @@ from tests.support_cluster import NodeGroup
 
 
 def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
-    """A record is written, and the writer never learns it: the write with this number, from 0 on."""
+    """A record is written, and the writer never learns it: the write under a lease with this number, from 0 on."""
     put, writes = Records.put, itertools.count()
 
     def put_without_reply(records: Records, *arguments: Any, **options: Any) -> Record:
         written = put(records, *arguments, **options)
-        if next(writes) == which:
+        if written.token and next(writes) == which:
             raise tenure.Indeterminate("the reply was lost")
         return written
 

@@ -319,7 +319,7 @@ def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeyp
         first.add_job(ran.append, args=[1], id="once")
         second.add_job(ran.append, args=[2], id="once", misfire_grace_time=None, next_run_time=first.get_job("once").trigger.run_date)
         first.start()
-        eventually(lambda: list(coordinator.records.list()), 10.0, "the run is written down")
+        eventually(lambda: list(coordinator.records.list("apscheduler/")), 10.0, "the run is written down")
         first.shutdown()
         second.start()
         eventually(lambda: not second.get_jobs(), 10.0, "it is over")
@@ -340,11 +340,11 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         for store in ("default", "shared"):
             scheduler.add_job("os:getpid", "interval", seconds=0.05, id="job", jobstore=store)
         scheduler.start()
-        eventually(lambda: len(list(coordinator.records.list())) == 2, 10.0, "both have run")
+        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 2, 10.0, "both have run")
         scheduler.remove_all_jobs()
         monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
         # Other processes still have their copies of the job in memory.
-        eventually(lambda: len(list(coordinator.records.list())) == 1, 5.0, "the record of the shared job is gone")
+        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 1, 5.0, "the record of the shared job is gone")
         scheduler.shutdown()
 
 
