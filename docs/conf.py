@@ -141,7 +141,7 @@ def shorten(
     app: Sphinx, what: str, name: str, value: object, options: object, signature: str | None, returns: str | None
 ) -> Any:
     """No arguments for classes of which you only get objects; and readable types where Sphinx cannot parse the signature."""
-    if inspect.isclass(value) and (issubclass(value, BaseException) or NOT_YOURS.search(signature or "")):
+    if signature and inspect.isclass(value) and (issubclass(value, BaseException) or NOT_YOURS.search(signature)):
         return "", returns
     if signature and ("~P" in signature or "<factory>" in signature):
         return re.sub(r"~(?:\w+\.)*(?=\w)", "", signature).replace("<factory>", "{}"), returns
