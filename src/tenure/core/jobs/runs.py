@@ -238,7 +238,8 @@ def decode(kind: type[T], key: str, data: bytes) -> T:
     try:
         found = json.loads(data)
         if found["format"] <= FORMAT:
-            return _built(kind, found)
+            value: T = _built(kind, found)
+            return value
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         raise UsageError(f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/") from None
     raise UsageError(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
