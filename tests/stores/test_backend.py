@@ -13,12 +13,13 @@ import pytest
 
 import tenure
 from tenure.errors import ProtocolError
-from tenure.stores import Document, Seen, lookup
+from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
 from tenure.stores.rules.documents import Draft, Rule
-from tenure.types import LeaseEvent, WatchGap
+from tenure.stores.runner import StoreLoop
+from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.support import eventually
 
 _urls = (f"memory://backend-{number}" for number in itertools.count())
@@ -35,6 +36,22 @@ def coordinator(url: str) -> Iterator[tenure.Coordinator]:
     opened = tenure.connect(url, timeout=3)
     yield opened
     opened.close(limit=0)
+
+
+@pytest.fixture
+def forget(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Gives the store an epoch, and lets it wake no holder. The function empties the store, and starts the next epoch."""
+    epochs, read = [FIRST_EPOCH], MemoryStore.read
+    monkeypatch.setattr(MemoryStore, "read", lambda *asked: read(*asked)._replace(epoch=epochs[-1]))
+
+    def forget() -> None:
+        table = MemoryStore(url, lookup.NAMESPACE)._table
+        with table.lock:
+            table.documents.clear()
+            epochs.append(str(len(epochs)))
+
+    monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
+    return forget
 
 
 def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
@@ -109,6 +126,21 @@ def test_grant_that_its_caller_never_heard_of_is_taken_back(coordinator: tenure.
         with pytest.raises(tenure.Indeterminate):
             coordinator.acquire("job", timeout=0.2)
     eventually(lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the name is free")
+
+
+def test_forgotten_holder_does_not_come_back_beside_its_successor(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(f"{url}?grace=0") as one, held(one) as forgotten:
+        forget()
+        with tenure.connect(f"{url}?grace=0") as other, held(other):
+            assert isinstance(forgotten.extend(), NotHeld)
+
+
+def test_forgotten_holder_comes_back_after_a_grant_that_was_given_back(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as forgotten, held(other, "other"):
+        forget()
+        with pytest.raises(tenure.Unavailable, match="grants nothing"):
+            other.acquire("job", timeout=1)
+        assert isinstance(forgotten.extend(), Extended)
 
 
 @pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])

@@ -153,6 +153,8 @@ class LeaseRules:
         taken = {each["slot"] for each in holders}
         token = body["token"] = documents.number_after(body.get("token", 0))
         claim.tokens[token] = (documents.clock(), draft.seen.epoch)
+        if epoch:
+            body["epoch"] = epoch
         mine = {"id": claim.id, "token": token, "slot": next(slot for slot in itertools.count() if slot not in taken), "node": node}
         mine.update(most=spec.max_leaders, meta=spec.metadata.decode(), lease=spec.lease_ms / 1000)
         mine.update(documents.stamp(spec.lease_ms / 1000))
@@ -280,9 +282,9 @@ class LeaseRules:
         return LossReason.REVOKED if "revoked" in mine or happened(body, "revoked", hold.entry["token"]) else LossReason.NOT_HELD
 
     def _come_back(self, hold: Hold, draft: Draft) -> Json | None:
-        """Write a holder back that the store has forgotten. Its deadline has not passed, so the grace period has not either."""
+        """Write a holder back that the store has forgotten, unless the name was granted since: the grace period may be off or skipped."""
         body, mine = draft.body, dict(hold.entry)
-        if draft.seen.epoch == hold.epoch or happened(body, "revoked", mine["token"]):
+        if draft.seen.epoch in (hold.epoch, body.get("epoch")) or happened(body, "revoked", mine["token"]):
             return None
         for other in list(body.get("holders", ())):
             # The store has gone back to a lease that had ended before this one was granted.

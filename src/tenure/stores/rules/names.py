@@ -1,6 +1,6 @@
 """The document of one name, and the edits that all rules share.
 
-``token``: of the newest grant.
+``token``: of the newest grant. ``epoch``: the one for which that grant's caller had sat out the grace period.
 ``holders``: each has an ``id`` of its acquisition, ``token``, ``slot``, ``most`` (its ``max_leaders``), ``node``, ``meta``, ``lease``,
 ``since`` and a stamp. It may be ``revoked``, or ``ended`` within its ``min_lease_time``. ``writes`` are its records with a write under way.
 ``unsettled``: the record and the token of each write that a former holder may still make.
