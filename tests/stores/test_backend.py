@@ -143,6 +143,15 @@ def test_forgotten_holder_comes_back_after_a_grant_that_was_given_back(url: str,
         assert isinstance(forgotten.extend(), Extended)
 
 
+def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_successor(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+        other.revoke("job", force=True)
+        with held(other) as successor:
+            forget()
+            assert isinstance(successor.extend(), Extended)
+            assert isinstance(revoked.extend(), NotHeld)
+
+
 @pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])
 def test_unreadable_document_fails_its_name_alone_and_stays(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str

@@ -283,12 +283,16 @@ class LeaseRules:
 
     def _come_back(self, hold: Hold, draft: Draft) -> Json | None:
         """Write a holder back that the store has forgotten, unless the name was granted since: the grace period may be off or skipped."""
-        body, mine = draft.body, dict(hold.entry)
+        body, mine = draft.body, dict(hold.entry, back=True)
         if draft.seen.epoch in (hold.epoch, body.get("epoch")) or happened(body, "revoked", mine["token"]):
             return None
-        for other in list(body.get("holders", ())):
+        rivals = [each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])]
+        if any(other["token"] > mine["token"] and "back" in other for other in rivals):
+            # The store has forgotten a revocation, too. Any other newer grant was made in the grace period, and is given back.
+            return None
+        for other in rivals:
             # The store has gone back to a lease that had ended before this one was granted.
-            if other["token"] < mine["token"] and (other["slot"] == mine["slot"] or 1 in (other["most"], mine["most"])):
+            if other["token"] < mine["token"]:
                 self.names.drop(body, other)
         body.setdefault("holders", []).append(mine)
         body["token"] = max(body.get("token", 0), mine["token"])
