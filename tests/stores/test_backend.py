@@ -152,6 +152,21 @@ def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_suc
             assert isinstance(revoked.extend(), NotHeld)
 
 
+def test_late_answer_does_not_end_a_lease_that_has_come_back(url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    read = MemoryStore.read
+
+    def late(*asked: Any) -> Seen:
+        monkeypatch.setattr(MemoryStore, "read", read)
+        seen = read(*asked)
+        lease.extend()
+        return seen
+
+    with tenure.connect(url) as coordinator, held(coordinator) as lease:
+        forget()
+        monkeypatch.setattr(MemoryStore, "read", late)
+        lease.verify()
+
+
 @pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])
 def test_unreadable_document_fails_its_name_alone_and_stays(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str

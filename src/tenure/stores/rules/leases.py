@@ -301,9 +301,10 @@ class LeaseRules:
     def verify(self, hold: Hold, body: Json, epoch: str) -> Rule[LossReason | None]:
         """Return why a lease is over, given its document as it was just read."""
         mine = holder(body, hold.entry["id"])
-        if epoch != hold.epoch:
-            return (yield from self.renew(hold, 0.0))
-        return self._why_gone(hold, body) if mine is None or "revoked" in mine or "ended" in mine else None
+        if epoch == hold.epoch and mine is not None and "revoked" not in mine and "ended" not in mine:
+            return None
+        # A renewal may have written the holder back since the document was read.
+        return (yield from self.renew(hold, 0.0))
 
     def release(self, hold: Hold, outcome: Outcome, min_s: float) -> Rule[bool]:
         """Free the slot, or keep it until ``min_s`` after the grant. Returns whether the store still knew the lease."""
