@@ -251,6 +251,9 @@ def test_node_that_is_named_like_a_store_is_no_url() -> None:
     [
         *(f"{scheme}://app:{word}@127.0.0.1:1/0" for scheme in ("postgresql", "redis") for word in ("horse", "a@horse", "horse/x?y")),
         "postgresql://app:horse%zz@127.0.0.1:1/0",
+        "postgresql://app:a/b?horse=c@127.0.0.1:1/0",
+        "postgresql://app:a/b?port=1&horse@127.0.0.1:1/0",
+        "redis://app:1?horse=c@127.0.0.1:1/0",
         "postgresql://app@127.0.0.1:1/0?password=a@horse",
         "jdbc:postgresql://127.0.0.1/db?password=horse",
         "host=127.0.0.1 password=horse",

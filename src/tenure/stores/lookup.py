@@ -69,8 +69,8 @@ class Target:
         credentials = self.url.partition("://")[2].rpartition("@")[0]
         password = credentials.partition(":")[2]
         secrets = {password, *_SECRET_PARAMETER.findall(self.url)}
-        # A client library cuts a password that is not percent-encoded into pieces, and quotes one of them as a host or a port.
-        secrets |= {piece for piece in re.split("[@/?#:]", password) if len(piece) > 2}
+        # A client library cuts a password that is not percent-encoded into pieces, and quotes one of them as a host or a parameter.
+        secrets |= {piece for piece in re.split("[@/?#:&=,]", password) if len(piece) > 2}
         for secret in sorted({*secrets, *map(unquote, secrets)} - {""}, key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
