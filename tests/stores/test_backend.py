@@ -188,6 +188,8 @@ def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coo
         draft.body["line"] = [{"id": f"dead-{number}", "node": "dead"} for number in range(5)]
 
     run(coordinator, lambda backend: backend.documents.change("n/job", edit))
+    with pytest.raises(tenure.Unavailable, match="is free"):
+        coordinator.acquire("job", wait_time=0, timeout=0.2)
     assert coordinator.acquire("job", wait_time=0) is not None
 
 

@@ -126,9 +126,11 @@ class Holding:
             if waits:
                 loop.listen()
                 pause_s = min(LOOK_S if loop.listening else poll_s, wait_until - loop.clock())
-            elif got.why == "line" and turn in ("", got.turn) and loop.clock() + poll_s + POLL_MIN_S < task.until:
+            elif got.why == "line" and turn in ("", got.turn):
                 # The name is free. A dead waiter must not make a caller skip its work, so see whether the first one answers.
-                turn, pause_s = got.turn, poll_s
+                turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
+                if pause_s < POLL_MIN_S:
+                    raise Unavailable(f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
