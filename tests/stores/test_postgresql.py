@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import os
@@ -176,6 +177,28 @@ def test_fence_outside_a_transaction_is_refused(url: str) -> None:
             fence(connection, lease)
         with tenure.local() as local, held(local) as elsewhere, pytest.raises(tenure.UsageError, match="does not work on local"):
             fence(connection, elsewhere)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_fence_in_an_async_session(url: str, driver: str) -> None:
+    for needed in ("greenlet", driver):
+        pytest.importorskip(needed)
+    sqlalchemy = pytest.importorskip("sqlalchemy.ext.asyncio")
+
+    async def check(lease: tenure.Lease, isolation: str) -> None:
+        engine = sqlalchemy.create_async_engine(url.replace("postgresql:", f"postgresql+{driver}:"), isolation_level=isolation)
+        try:
+            async with sqlalchemy.AsyncSession(engine) as session:
+                await session.run_sync(fence, lease)
+        finally:
+            await engine.dispose()
+
+    with tenure.connect(url) as coordinator, held(coordinator) as lease:
+        asyncio.run(check(lease, "READ COMMITTED"))
+        with pytest.raises(tenure.UsageError, match="outside a transaction"):
+            asyncio.run(check(lease, "AUTOCOMMIT"))
+    with pytest.raises(tenure.FencedError):
+        asyncio.run(check(lease, "READ COMMITTED"))
 
 
 DJANGO = """

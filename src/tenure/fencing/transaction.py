@@ -36,7 +36,8 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
         if "tenure_fence refused" in str(error):
             raise fenced_error("fence", "", lease.name, lease.token) from error
         raise
-    if driver.info.transaction_status != _IN_TRANSACTION:
+    # The first form is asyncpg's.
+    if not (driver.is_in_transaction() if hasattr(driver, "is_in_transaction") else driver.info.transaction_status == _IN_TRANSACTION):
         raise UsageError("fence protects nothing outside a transaction", "begin one first, as with atomic() or connection.transaction()")
 
 
