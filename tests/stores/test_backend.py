@@ -138,8 +138,9 @@ def test_forgotten_holder_does_not_come_back_beside_its_successor(url: str, forg
 def test_forgotten_holder_comes_back_after_a_grant_that_was_given_back(url: str, forget: Callable[[], None]) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as forgotten, held(other, "other"):
         forget()
-        with pytest.raises(tenure.Unavailable, match="grants nothing"):
+        with pytest.raises(tenure.Unavailable, match="grants nothing") as refused:
             other.acquire("job", timeout=1)
+        assert refused.value.answered
         assert isinstance(forgotten.extend(), Extended)
 
 
@@ -167,6 +168,13 @@ def test_late_answer_does_not_end_a_lease_that_has_come_back(url: str, forget: C
         lease.verify()
 
 
+def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    held(coordinator).release()
+    monkeypatch.setattr("tenure.stores.rules.names.GROWTH_MAX_BYTES", 0)
+    with pytest.raises(tenure.Unavailable, match="fill its document"):
+        tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
+
+
 @pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])
 def test_unreadable_document_fails_its_name_alone_and_stays(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str
@@ -188,8 +196,9 @@ def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coo
         draft.body["line"] = [{"id": f"dead-{number}", "node": "dead"} for number in range(5)]
 
     run(coordinator, lambda backend: backend.documents.change("n/job", edit))
-    with pytest.raises(tenure.Unavailable, match="is free"):
+    with pytest.raises(tenure.Unavailable, match="is free") as refused:
         coordinator.acquire("job", wait_time=0, timeout=0.2)
+    assert refused.value.answered
     assert coordinator.acquire("job", wait_time=0) is not None
 
 

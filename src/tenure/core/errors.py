@@ -53,7 +53,7 @@ class CoordinationError(Exception):
 
     applied: Applied = "no"
     retryable: bool = False
-    # True if the raft group replied: then it is no outage, whatever the type.
+    # True if the raft group or the store replied: then it is no outage, whatever the type.
     answered: bool = False
 
     def __init__(self, detail: str, hint: str = "", *, applied: Applied | None = None, retryable: bool | None = None) -> None:

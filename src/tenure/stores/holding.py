@@ -9,13 +9,13 @@ from typing import Any, Final
 
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Grants
-from tenure.core.errors import LossReason, Unavailable, UsageError, lost_error
+from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseState
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime.waiters import look_for_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
-from tenure.stores.rules.documents import Draft, Pause, Rule, decode
+from tenure.stores.rules.documents import Draft, Pause, Rule, decode, refused
 from tenure.stores.rules.leases import Claim, Hold, LeaseRules, Refusal
 from tenure.stores.rules.names import NAMES
 from tenure.stores.runner import StoreLoop, Task
@@ -130,7 +130,7 @@ class Holding:
                 # The name is free. A dead waiter must not make a caller skip its work, so see whether the first one answers.
                 turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise Unavailable(f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again")
+                    raise refused(f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
@@ -146,7 +146,7 @@ class Holding:
         if isinstance(task.timeout_s, DefaultTimeout):
             task.until = max(task.until, loop.clock() + grace_s + task.timeout_s)
         elif loop.clock() + min(grace_s, POLL_MAX_S) >= task.until:
-            raise Unavailable(f"{about}: {loop.target.shown} grants nothing for another {grace_s:.1f} s", hint)
+            raise refused(f"{about}: {loop.target.shown} grants nothing for another {grace_s:.1f} s", hint)
         yield Pause(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:

@@ -58,6 +58,13 @@ Request = Read | Swap | Scan | Turn | Pause
 Rule = Generator[Request, Any, T]
 
 
+def refused(detail: str, hint: str) -> Unavailable:
+    """The error for a call that the rules refuse. The store has answered, so it is no outage."""
+    error = Unavailable(detail, hint)
+    error.answered = True
+    return error
+
+
 def _checksum(body: bytes) -> str:
     return f"{zlib.crc32(body):08x}"
 
@@ -193,7 +200,7 @@ class Documents:
         written, text = self.new_id(), _encode(body).encode()
         value = f'{{"format":{FORMAT},"id":"{written}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
         if len(value) > DOCUMENT_MAX_BYTES:
-            raise Unavailable(f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names")
+            raise refused(f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names")
         holder = next((each["node"] for each in body.get("holders", ()) if "ended" not in each), "")
         return Document(written, value, body.get("token", 0), wake, holder)
 

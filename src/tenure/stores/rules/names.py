@@ -16,9 +16,8 @@ from __future__ import annotations
 from typing import Final
 
 from tenure.core.arguments import read_metadata
-from tenure.core.errors import Unavailable
 from tenure.core.values import EventKind, version_in
-from tenure.stores.rules.documents import Documents, Draft, Json
+from tenure.stores.rules.documents import Documents, Draft, Json, refused
 
 NAMES: Final = "n/"
 EVERYBODY: Final = "*"
@@ -30,7 +29,7 @@ GROWTH_MAX_BYTES: Final = 160 * 1024
 def check_room(draft: Draft, name: str) -> None:
     """Raises Unavailable if the document must not get another holder or candidate."""
     if len(draft.seen.value or b"") > GROWTH_MAX_BYTES:
-        raise Unavailable(f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names")
+        raise refused(f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names")
 
 
 def holder(body: Json, acquisition: str) -> Json | None:
