@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -19,6 +20,7 @@ class OverAtOnce:
     """A lease that ended while ``lock`` was stopped, before it could start its command."""
 
     name, token, slot = "late", 1, 0
+    _state = SimpleNamespace(granted_ms=60_000)
 
     def __init__(self, known: bool) -> None:
         self.known = known
