@@ -77,7 +77,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     ),
     "pathlib": ("src/tenure/cli/", TESTING),
     "urllib": ("src/tenure/stores/",),
-    "http": (),
+    "http": ("src/tenure/cli/group/demo_service.py", "src/tenure/cli/group/demo_worker.py"),
 }
 OPENERS = (
     "cluster/platform/files.py", "cluster/platform/machine.py", "cluster/platform/processes.py", "src/tenure/cli/", "cluster/net/tls.py",

@@ -12,7 +12,7 @@ import sys
 from html import escape
 from pathlib import Path
 
-COMMAND = "python -m cluster demo"
+COMMAND = "python -m tenure demo"
 LINE_PX, CHARACTER_PX, MARGIN_PX = 21, 7.9, 18
 CLEAR_LINE = "\r\x1b[K"
 BOLD = re.compile("\x1b\\[1m(.*?)\x1b\\[0m")

@@ -1,16 +1,21 @@
-"""``demo``: tells the story, comes out well, ends in time, and leaves nothing behind."""
+"""``demo``: tells the story, comes out well, and leaves nothing behind."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
+import re
 import signal
+import sqlite3
 import subprocess
-import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from tenure import connect
+from tenure.cli.group.demo_service import Call, Count, count
 from tests.cli.support_cli import start, tenure
 from tests.support import eventually
 
@@ -27,20 +32,45 @@ def processes_of(directory: Path) -> list[str]:
     return [line for line in listed.stdout.splitlines() if str(directory) in line]
 
 
-def test_the_demo_tells_the_story_and_comes_out_well(tmp_path: Path, scratch: dict[str, str]) -> None:
-    begun = time.monotonic()
-    result = tenure(["demo", "--seconds", "8", "--json"], tmp_path, env=scratch, timeout_s=60)
+@pytest.mark.fast
+def test_service_counts_doubles_and_losses() -> None:
+    calls = [Call(customer, key, "worker 1", 0.0) for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))]
+    assert count(calls, 5) == Count(once=2, twice=1, missed=2, repeats=1)
+
+
+def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scratch: dict[str, str]) -> None:
+    # The store of a real service is none of the demo's business.
+    result = tenure(["demo", "--customers", "60", "--json"], tmp_path, env={**scratch, "TENURE_CONNECT": "redis://prod"}, timeout_s=100)
     assert result.returncode == 0, result.stderr
-    assert time.monotonic() - begun < 30.0
     summary = json.loads(result.stdout)
-    assert summary["ok"] is True
-    assert (summary["overlaps"], summary["token_falls"], summary["hung"]) == (0, 0, [])
-    assert set(summary["takeover_ms"]) == {"raft_leader_killed", "holder_killed"}
-    for told in ("raft leader", "leads with token", "kill -9 of worker", "takeover in", "starts again"):
+    assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
+    assert summary["repeats"] >= 1
+    assert set(summary["takeover_ms"]) == {"raft_leader_killed", "worker_killed"}
+    for told in ("kill -9 of the raft leader", "is back", "goes on at customer 40, with the same idempotency key"):
         assert told in result.stderr
     assert "\x1b" not in result.stderr, "plain where it is no terminal"
     assert list(tmp_path.iterdir()) == []
     assert processes_of(tmp_path) == []
+
+
+def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path: Path, scratch: dict[str, str]) -> None:
+    httpx = pytest.importorskip("httpx")
+    pytest.importorskip("uvicorn")
+    with connect(f"sqlite:///{tmp_path}/shop.db?namespace=shop") as own:
+        own.records.put("mine", b"stays")
+    with start(["demo", "--customers", "10", "--web", "--connect", "sqlite:///shop.db?namespace=shop"], tmp_path, env=scratch) as demo:
+        try:
+            assert demo.stdout is not None
+            told = "".join(itertools.takewhile(lambda line: "Ctrl-C" not in line, iter(demo.stdout.readline, "")))
+            assert "charged once:  10 of 10" in told, demo.communicate()
+            page = re.findall(r"http://\S+", told)[0]
+            eventually(lambda: "export-orders" in httpx.get(f"{page}/api/jobs", timeout=30).text, 30.0, "the page lists the jobs")
+            demo.send_signal(signal.SIGINT)
+            assert demo.wait(30) == 0
+        finally:
+            demo.kill()
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        assert database.execute("SELECT DISTINCT namespace FROM tenure_documents").fetchall() == [("shop",)]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
@@ -48,8 +78,8 @@ def test_nothing_is_left_of_a_demo_that_was_called_off(tmp_path: Path, scratch: 
     demo = start(["demo"], tmp_path, env=scratch)
     try:
         assert demo.stdout is not None
-        assert any("leads with token" in line for line in iter(demo.stdout.readline, ""))
-        assert len(processes_of(tmp_path)) >= 7
+        assert any("It runs in" in line for line in iter(demo.stdout.readline, ""))
+        assert len(processes_of(tmp_path)) == 3
         os.kill(demo.pid, number)
         assert demo.wait(10) == (-9 if number == signal.SIGKILL else 128 + number)
         assert "Traceback" not in demo.communicate()[1]

@@ -13,7 +13,7 @@ NOT_RUN = {
         "python3 -m venv /opt/tenure ",
         "pip install '.[starlette]' ",
     ),
-    ".ci/run runs it outside the tests": ("python -m cluster demo", "tox"),
+    ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.raft.sim "),
     "takes minutes: benchmarks, and fuzzing with sanitizers": (
         "python -m bench.peers",

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tenure.cli.group.run_log import Run, judge, read_runs
 from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import environ
 from tests.support import eventually
+from tests.system.support_run_log import Run, judge, read_runs
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 ENDS_WITHIN_S = 10.0

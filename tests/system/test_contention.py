@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cli.group.run_log import Run
 from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
+from tests.system.support_run_log import Run
 from tests.system.support_workers import Worker, all_runs, assert_exclusive, next_run_after, working
 
 TAKEOVER_S = 2.0

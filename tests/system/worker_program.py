@@ -14,7 +14,7 @@ from pathlib import Path
 
 import tenure
 from tenure.cli.child_process import end_with_parent
-from tenure.cli.group.run_log import RunLog
+from tests.system.support_run_log import RunLog
 
 
 def _arguments() -> argparse.Namespace:

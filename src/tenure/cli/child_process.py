@@ -25,7 +25,8 @@ class ChildProcess:
     The module must call ``end_with_parent``.
 
     Attributes:
-        log_path: the file with the output of all its lives. The process runs in that directory.
+        log_path: the file with the output of all its lives.
+        directory: where it runs. By default, beside that file.
         prefix: a command that runs the process, such as ``nsenter``.
         environ: variables besides those of this process. It does not inherit ``TENURE_…``, which is meant for other commands.
         paused: the process is frozen.
@@ -35,6 +36,7 @@ class ChildProcess:
         self.module = module
         self.arguments = list(arguments)
         self.log_path = log_path
+        self.directory = log_path.parent
         self.prefix: list[str] = []
         self.environ: dict[str, str] = {}
         self.paused = False
@@ -53,7 +55,7 @@ class ChildProcess:
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
-                cwd=self.log_path.parent,
+                cwd=self.directory,
                 env={**inherited, "PYTHONPATH": path, "PYTHONUNBUFFERED": "1", **self.environ},
                 # Ctrl-C at the terminal is for the parent.
                 start_new_session=True,

@@ -27,7 +27,7 @@ EXIT_INTERRUPTED = 130
 FLUSH_S = 1.0
 
 COMMANDS: dict[str, str] = {
-    "demo": "run three nodes and some workers here, and kill the leaders",
+    "demo": "watch a job bill customers while its workers are killed",
     "node": "run one node of a raft group",
     "init": "prepare a store, such as PostgreSQL or Redis",
     "lock": "run a command while holding a name",
@@ -52,7 +52,7 @@ TAKES_COMMAND = ("lock", "once")
 _TOP_HELP = """\
 usage: {prog} COMMAND [OPTIONS]
 
-Leader election and leases, by a Raft group of your own.
+Leader election, leases and jobs that finish: on a Raft group of your own, or on your database.
 
 commands:
 {commands}
@@ -125,7 +125,7 @@ def _run(argv: list[str], prog: str) -> int:
 def report_error(error: BaseException, status: int) -> int:
     """Write the error to stderr in one line, and return ``status``. Never raises and never blocks."""
     if isinstance(error, CoordinationError):
-        text = f"{error.detail}. {error.hint}" if error.hint else error.detail
+        text = f"{error.detail.removesuffix('.')}. {error.hint}" if error.hint else error.detail
     elif isinstance(error, OSError) and error.strerror:
         text = error.strerror if error.filename is None else f"{error.filename}: {error.strerror}"
     else:
@@ -174,7 +174,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_args(argv))
     args.rest = rest
-    if command in OF_RAFT_GROUP and command != "doctor" and isinstance(getattr(args, "connect", None), str):
+    if command in OF_RAFT_GROUP and command not in ("demo", "doctor") and isinstance(getattr(args, "connect", None), str):
         raise UsageError(f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'")
     if rest is not None and command not in TAKES_COMMAND:
         raise UsageError(f"{name} takes no command after --", f"'{prog} {name} --help' shows what is accepted")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tenure.core.coordinator import Coordinator
+from tenure.core.errors import Indeterminate
 from tenure.core.promises import Promises
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
@@ -54,6 +55,16 @@ def prepare(target: Target, timeout_s: float) -> Findings:
         if not leases:
             backend.run(backend.task("init", lambda _: backend.grace.skip(), timeout_s))
     return examine(target, timeout_s)
+
+
+def remove(target: Target, timeout_s: float) -> None:
+    """Delete a namespace that nobody uses any more."""
+    with contextlib.closing(target.store()) as store:
+        try:
+            store.open(timeout_s)
+            store.clear(timeout_s)
+        except Exception as error:
+            raise Indeterminate(f"the namespace {target.namespace} may be left: {target.redact(str(error))}", "delete it by hand") from None
 
 
 def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:

@@ -109,6 +109,15 @@ class Store(ABC):
         """
         raise UsageError(f"{type(self).__name__} cannot listen", 'promise wakes="poll"')
 
+    def clear(self, timeout: float) -> None:
+        """Delete all that this namespace holds. Nobody uses it any more. Extend this if you keep more than the documents."""
+        found, cursor = self.scan("", None, timeout)
+        while cursor is not None:
+            more, cursor = self.scan("", cursor, timeout)
+            found.update(more)
+        for key, seen in found.items():
+            self.swap(key, seen.version, None, timeout)
+
     def setup(self) -> str:
         """Return what an administrator must apply if the account may not create it, such as SQL. ``tenure init --print`` shows it."""
         return ""

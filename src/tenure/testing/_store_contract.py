@@ -131,6 +131,14 @@ class StoreContract:
             assert store.read("n/a", TIMEOUT_S).value is None
             assert _scan(store, "") == {}
 
+    def test_clear_empties_its_own_namespace_only(self, store_url: str) -> None:
+        with self.opened(store_url) as store, self.opened(store_url, store.namespace + "-2") as other:
+            for key in ("root", "n/a", "r/a"):
+                _put(store, key)
+            _put(other, "n/a")
+            store.clear(TIMEOUT_S)
+            assert (_scan(store, ""), list(_scan(other, ""))) == ({}, ["n/a"])
+
     def test_largest_document_fits(self, store_url: str) -> None:
         new = _document("x" * (DOCUMENT_MAX_BYTES - len(_document().value)))
         with self.opened(store_url) as store:

@@ -1,51 +1,53 @@
-"""``demo``: a raft group and its workers on this machine, which survive two kills within 15 seconds."""
+"""``demo``: a job bills customers while processes are killed. A payment service counts what happened."""
 
 from __future__ import annotations
 
 import argparse
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
-from tenure.cli.group.demo_processes import DemoCluster, DemoProcess
-from tenure.cli.group.run_log import Run, judge
-from tenure.cli.options import JSON, LOG_FORMAT, Option, Parser, count, log_level, seconds
-from tenure.cli.output import emit_json
-from tenure.core.errors import CoordinationError
+from tenure.cli.group import demo_service
+from tenure.cli.group.demo_processes import DemoStage
+from tenure.cli.group.demo_worker import JOB, LEASE_S, RUN
+from tenure.cli.options import JSON, LOG_FORMAT, Option, Parser, count, log_level
+from tenure.cli.output import duration, emit_json
+from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.core.runtime.env import boot_clock
 
 T = TypeVar("T")
 
 DESCRIPTION = """
-Start three nodes on free ports of this machine, and let several workers contend for one job. Kill the raft leader's node, then the worker
-that holds the job. Show who takes over, and how fast. Leave nothing behind.
+Start three workers on this machine, each with an embedded node, and let a job bill customers. Kill the raft leader, and then the worker
+that bills. At the end, the payment service counts who was charged how often. Nothing is left behind.
 
-exit status: 0 if no two workers ever ran at the same time and all tokens rose; 1 if not.
+With --connect, the workers use your store instead, in a new namespace. The demo removes that namespace. tenure's own table stays.
+
+exit status: 0 if every customer was charged once; 1 if not.
 """
 EXAMPLE = """
 examples:
-  {prog} demo --workers 8 --seconds 10 --json
+  {prog} demo --web
+  {prog} demo --connect sqlite:///demo.db
   {prog} demo
 """
 
-JOB = "demo/job"
-LEASE_S = 1.5
-RUN_S = 0.4
-_LOOK_S = 0.01
-_START_PATIENCE_S = 8.0
-_TAKEOVER_PATIENCE_S = 5.0
-# The demo ends within half a minute, even on a machine that is too busy for it to succeed.
-_LIMIT_S = 29.0
-_ENDING_S = 4.0
+_LOOK_S = 0.02
+_PATIENCE_S = 30.0
+_BAR = 30
 
 
 def declare(parser: Parser) -> None:
     parser.add_options(
         (
-            Option("--workers", "number of processes that contend for the job", count(2, 16), 4, metavar="N"),
-            Option("--seconds", "seconds in which the workers contend", seconds(4, 16), 12.0, metavar="S"),
+            Option("--web", "also serve the page, and go on until Ctrl-C; needs the extra web", named="TENURE_DEMO_WEB"),
+            # TENURE_CONNECT may name the store of a real service.
+            Option("--connect", "URL of a store to use instead of embedded nodes", str, metavar="URL", named="TENURE_DEMO_CONNECT"),
+            Option("--customers", "number of customers to bill", count(10, 100_000), 300, metavar="N"),
             JSON,
             LOG_FORMAT,
             log_level("error"),
@@ -54,19 +56,22 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
+    if args.web:
+        import tenure.web.server  # noqa: F401 - it names a missing extra before anything starts
     signal.signal(signal.SIGTERM, _stop)
-    cluster = DemoCluster(args.workers, JOB, LEASE_S, RUN_S)
-    try:
-        summary = DemoScenario(cluster, DemoReporter(quiet=args.json)).run(args.seconds)
-        if not summary["ok"]:
-            sys.stderr.write(cluster.logs())
-    except CoordinationError:
-        sys.stderr.write(cluster.logs())
-        raise
-    finally:
-        cluster.close()
-    if args.json:
-        emit_json(summary)
+    with closing(DemoStage(args.customers, args.customers * 2 // 3, args.connect, args.web)) as stage:
+        stage.open()
+        story = DemoStory(stage, DemoReporter(quiet=args.json))
+        try:
+            summary = story.tell()
+        except CoordinationError:
+            sys.stderr.write(stage.logs())
+            raise
+        if args.json:
+            emit_json(summary)
+        if args.web:
+            with suppress(KeyboardInterrupt):
+                story.stay()
     return 0 if summary["ok"] else 1
 
 
@@ -75,7 +80,7 @@ def _stop(number: int, _frame: object) -> None:
 
 
 class DemoReporter:
-    """Prints what happens, with the seconds since the start. A terminal shows changes of the holder in one line.
+    """Prints what happens, with the seconds since the start. A terminal also gets a progress bar.
 
     Args:
         quiet: print to stderr, because stdout is for JSON.
@@ -85,148 +90,143 @@ class DemoReporter:
         self._out = sys.stderr if quiet else sys.stdout
         self._terminal = self._out.isatty()
         self._began = boot_clock()
-        self._unfinished = False
 
     def say(self, text: str, *, strong: bool = False) -> None:
-        self._finish()
-        self._write(self._line(f"\x1b[1m{text}\x1b[0m" if strong and self._terminal else text) + "\n")
+        shown = f"\x1b[1m{text}\x1b[0m" if strong and self._terminal else text
+        self._write(f"{boot_clock() - self._began:5.1f} s  {shown}\n")
 
     def note(self, text: str) -> None:
         """Print a line that belongs to the one before."""
-        self._finish()
-        self._write(" " * 10 + text + "\n")
+        self._write(f"{'':9}{text}\n")
 
-    def leads(self, text: str) -> None:
+    def progress(self, done: int, total: int) -> None:
         if self._terminal:
-            self._write("\r\x1b[K" + self._line(text))
-            self._unfinished = True
-        else:
-            self._write(self._line(text) + "\n")
-
-    def _line(self, text: str) -> str:
-        return f"{boot_clock() - self._began:6.1f} s  {text}"
-
-    def _finish(self) -> None:
-        if self._unfinished:
-            self._write("\n")
-            self._unfinished = False
+            self._write(f"{'':9}[{'#' * (_BAR * done // total):<{_BAR}}] {done} of {total} customers")
 
     def _write(self, text: str) -> None:
-        self._out.write(text)
+        self._out.write(("\r\x1b[K" if self._terminal else "") + text)
         self._out.flush()
 
 
-class DemoScenario:
+class DemoStory:
     """The events of the demo, in order."""
 
-    def __init__(self, cluster: DemoCluster, reporter: DemoReporter) -> None:
-        self._cluster = cluster
+    def __init__(self, stage: DemoStage, reporter: DemoReporter) -> None:
+        self._stage = stage
+        self._calls = stage.service.calls
         self._report = reporter
-        self._shown = 0
-        self._limit = boot_clock() + _LIMIT_S - _ENDING_S
         self._takeover_ms: dict[str, int] = {}
 
-    def run(self, length_s: float) -> dict[str, Any]:
-        """Run for ``length_s`` seconds from the first run on, and return the summary.
+    def tell(self) -> dict[str, Any]:
+        """Return the summary. Raises CoordinationError if a process ends by itself, or nothing moves for half a minute."""
+        stage, say = self._stage, self._report.say
+        if stage.store:
+            say(f"Three workers start on {stage.store.shown}, in the namespace {stage.store.namespace}.", strong=True)
+        else:
+            say("Three workers start. Each embeds a node, so they need no other server.", strong=True)
+            say(f"They have elected {self._until(self._raft_leader, 'no raft leader was elected')} as their raft leader.")
+        if stage.page:
+            stage.page.start()
+            self._until(self._page_answers, "the page did not start")
+            self._name_the_page()
+        first = self._until(lambda: self._calls[:1], "no worker began the job")[0]
+        say(f"The job {JOB!r} charges {stage.customers} customers. It runs in {first.worker}.")
+        if not stage.store:
+            self._until(lambda: len(self._calls) >= stage.customers // 5, "the job stood still")
+            self._kill_raft_leader()
+        self._kill_worker()
+        self._until(lambda: stage.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
+        return self._summary()
 
-        Raises:
-            CoordinationError: the nodes or the workers did not start in time.
-        """
-        cluster = self._cluster
-        self._report.say(f"three nodes start on this machine: {', '.join(cluster.addresses)}", strong=True)
-        for node in cluster.nodes:
-            node.start()
-        leader = self._until(self._raft_leader, _START_PATIENCE_S, "no raft leader was elected")
-        self._report.say(f"they elected a raft leader: {leader.label}")
-        self._report.say(f"{len(cluster.workers)} workers contend for {JOB!r}, {RUN_S * 1000:.0f} ms a run", strong=True)
-        for worker in cluster.workers:
-            worker.start()
-        self._until(cluster.runs, _START_PATIENCE_S, "no worker was granted the job")
-        end = boot_clock() + length_s
-        self._watch_until(boot_clock() + length_s * 0.15)
-        self._kill_raft_leader(leader)
-        self._watch_until(end - length_s * 0.5)
-        self._kill_holder()
-        self._watch_until(end - length_s * 0.25)
-        self._report.say(f"node {leader.label} starts again from its data directory", strong=True)
-        leader.start()
-        self._watch_until(end)
-        hung = cluster.end_workers(_ENDING_S - 1.0)
-        return self._summary(hung)
+    def stay(self) -> None:
+        """Keep the workers and the page running."""
+        self._name_the_page()
+        self._report.note("Two more jobs run there, and one of them fails now and then. Ctrl-C ends the demo.")
+        while True:
+            signal.pause()
 
-    def _kill_raft_leader(self, at_start: DemoProcess) -> None:
-        leader = self._raft_leader() or at_start
-        at = leader.kill_timed()
-        self._report.say(f"kill -9 of the raft leader, node {leader.label}", strong=True)
-        self._takeover("raft_leader_killed", at, "from the kill to the next run, under a new raft leader")
+    def _name_the_page(self) -> None:
+        self._report.say(f"Open http://127.0.0.1:{self._stage.page_port} to watch.", strong=True)
+        self._report.note(f"To act there, log in as admin with the password {self._stage.password}")
 
-    def _kill_holder(self) -> None:
-        worker, run, at = self._until(self._cluster.kill_holder, _TAKEOVER_PATIENCE_S, "no worker was caught in a run")
-        self._report.say(f"kill -9 of {worker.label}, which leads with token {run.token}", strong=True)
-        self._takeover("holder_killed", at, f"from the kill to the next run, with a lease of {LEASE_S:g} s")
+    def _kill_raft_leader(self) -> None:
+        stage = self._stage
+        label = self._until(self._raft_leader_that_does_not_bill, "the raft leadership did not move")
+        killed_at = boot_clock()
+        process = stage.workers.pop(label)
+        process.kill()
+        self._report.say(f"kill -9 of the raft leader, which is now {label}.", strong=True)
+        successor = self._until(self._raft_leader, "no new raft leader was elected")
+        self._report.note(f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the raft leader.")
+        stage.workers[label] = process
+        process.start()
+        self._until(self._all_vote, f"{label} did not come back")
+        self._report.say(f"{label.capitalize()} is back, with its data. The job has gone on meanwhile.")
 
-    def _takeover(self, what: str, killed_at: float, explained: str) -> None:
-        def next_run() -> Run | None:
-            self._show()
-            return next((run for run in self._cluster.runs() if run.start > killed_at), None)
+    def _kill_worker(self) -> None:
+        stage = self._stage
+        call = self._until(lambda: stage.service.withheld_call, "the job stood still")
+        killed_at = boot_clock()
+        stage.workers[call.worker].kill()
+        self._report.say(f"kill -9 of {call.worker}, which bills. It is the worst moment:", strong=True)
+        self._report.note(f"the service has charged customer {call.customer}, and the worker has no answer yet.")
+        if stage.store:
+            self._report.note(f"A store cannot notice a kill, so the others wait for its lease of {LEASE_S:g} s.")
+        process = stage.workers.pop(call.worker)
+        following = self._until(lambda: [each for each in self._calls if each.at > killed_at], "nobody took over")[0]
+        took = self._took("worker_killed", following.at - killed_at)
+        key = "the same" if following.key == call.key else "another"
+        self._report.note(f"{took} later, {following.worker} goes on at customer {following.customer}, with {key} idempotency key.")
+        stage.workers[call.worker] = process
+        process.start()
 
-        run = self._until(next_run, _TAKEOVER_PATIENCE_S, "nobody took over")
-        self._takeover_ms[what] = round((run.start - killed_at) * 1000)
-        self._report.note(f"takeover in {self._takeover_ms[what]:,} ms: {explained}")
+    def _took(self, what: str, seconds: float) -> str:
+        self._takeover_ms[what] = round(seconds * 1000)
+        return duration(seconds)
 
-    def _raft_leader(self) -> DemoProcess | None:
-        from tenure.cluster.client.connect import connect
+    def _raft_leader(self) -> str | None:
+        status = self._stage.coordinator.status()
+        label = self._stage.nodes.get(status.leader or "")
+        return label if status.has_quorum and label in self._stage.workers else None
 
-        try:
-            with connect(self._cluster.addresses, timeout=1.0) as coordinator:
-                status = coordinator.status()
-        except CoordinationError:
-            return None
-        if not status.has_quorum:
-            return None
-        return next((node for node in self._cluster.nodes if node.label == status.leader), None)
+    def _raft_leader_that_does_not_bill(self) -> str | None:
+        """The two kills should hit different roles."""
+        label = self._raft_leader()
+        if label != self._calls[-1].worker:
+            return label
+        self._stage.coordinator.transfer_leadership()
+        return None
 
-    def _until(self, look: Callable[[], T | None], patience_s: float, problem: str) -> T:
-        until = min(boot_clock() + patience_s, self._limit)
-        while not (found := look()):
-            dead = [node.label for node in self._cluster.nodes if not node.alive and node.dead_at is None]
-            if dead:
-                raise CoordinationError(f"node {dead[0]} ended by itself", "its log is above")
-            if boot_clock() >= until:
-                raise CoordinationError(f"{problem} in time", "the logs are above; a busy machine may need another try")
+    def _all_vote(self) -> bool:
+        return all(member.connected and member.voter for member in self._stage.coordinator.members.list())
+
+    def _page_answers(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self._stage.page_port)) == 0
+
+    def _until(self, look: Callable[[], T | None], problem: str) -> T:
+        """Look until something is found. Each charge renews the patience."""
+        began = boot_clock()
+        while True:
+            with suppress(Unavailable, Indeterminate):
+                if found := look():
+                    return found
+            for label, worker in self._stage.workers.items():
+                if not worker.alive:
+                    raise CoordinationError(f"{label} ended by itself", "its log is above")
+            if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _PATIENCE_S:
+                raise CoordinationError(problem, "the logs are above; a busy machine may need another try")
+            if self._calls:
+                self._report.progress(self._calls[-1].customer, self._stage.customers)
             # Processes send no event when they are ready or gone.
             time.sleep(_LOOK_S)
-        return found
 
-    def _watch_until(self, moment: float) -> None:
-        while boot_clock() < min(moment, self._limit):
-            self._show()
-            # Show new runs as they appear in the logs.
-            time.sleep(_LOOK_S)
-
-    def _show(self) -> None:
-        runs = self._cluster.runs()
-        for run in runs[self._shown :]:
-            self._report.leads(f"worker {run.worker} leads with token {run.token}")
-        self._shown = len(runs)
-
-    def _summary(self, hung: list[str]) -> dict[str, Any]:
-        runs = self._cluster.runs()
-        verdict = judge(runs)
-        ok = verdict.good and bool(runs) and not hung and len(self._takeover_ms) == 2
-        self._report.say("done", strong=True)
-        self._report.note(f"{len(runs)} runs by {len({run.worker for run in runs})} workers")
-        self._report.note(f"two at the same time: {len(verdict.overlaps) or 'never'}")
-        self._report.note(f"tokens: {'only rose' if not verdict.falls else f'fell {len(verdict.falls)} times'}")
-        for label in hung:
-            self._report.note(f"{label} did not end when asked to")
-        return {
-            "ok": ok,
-            "nodes": len(self._cluster.nodes),
-            "workers": len(self._cluster.workers),
-            "runs": len(runs),
-            "overlaps": len(verdict.overlaps),
-            "token_falls": len(verdict.falls),
-            "takeover_ms": self._takeover_ms,
-            "hung": hung,
-        }
+    def _summary(self) -> dict[str, Any]:
+        customers = self._stage.customers
+        counted = demo_service.count(self._calls, customers)
+        self._report.say("The job is done. The payment service has counted:", strong=True)
+        self._report.note(f"charged once:  {counted.once} of {customers} customers")
+        self._report.note(f"charged twice: {counted.twice}")
+        self._report.note(f"missed:        {counted.missed}")
+        self._report.note(f"repeated calls that it recognised by their key: {counted.repeats}")
+        return {"ok": counted.once == customers, "customers": customers, **counted._asdict(), "takeover_ms": self._takeover_ms}

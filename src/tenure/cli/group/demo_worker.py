@@ -1,62 +1,66 @@
-"""One worker of the demo: it contends for a job and logs each run."""
+"""One worker of the demo. It is written as your program would be: one job, on an embedded node or on a store."""
 
 from __future__ import annotations
 
-import signal
+import json
+import os
 import sys
 import time
-from pathlib import Path
+from contextlib import closing
+from datetime import datetime
+from http.client import HTTPConnection
 
+import tenure
 from tenure.cli.child_process import end_with_parent
-from tenure.cli.group.run_log import RunLog
-from tenure.cluster.client.connect import connect
-from tenure.core.errors import CoordinationError
-from tenure.core.lease import Lease
+from tenure.jobs import Run
 
-_LOOK_S = 0.02
-
-
-class Worker:
-    """After TERM it finishes its run. It does not wait for another turn."""
-
-    def __init__(self) -> None:
-        self.stopped = False
-        self._working = False
-
-    def stop(self, _number: int, _frame: object) -> None:
-        self.stopped = True
-        if not self._working:
-            sys.exit(0)
-
-    def work(self, lease: Lease, log: RunLog, run_s: float) -> None:
-        self._working = True
-        with lease:
-            log.begin(lease.token)
-            until = time.monotonic() + run_s
-            while time.monotonic() < until and lease.confidence != "lost":
-                # The demo's work only takes time.
-                time.sleep(_LOOK_S)
-            log.end(lease.token)
-        self._working = False
+JOB = "billing"
+RUN = "this-month"
+LEASE_S = 3.0
+OPTIONS = tenure.JobOptions(lease_time=LEASE_S, poll=0.2)
 
 
-def main() -> int:
-    nodes, name, lease_s, run_s, wait_s, log_path = sys.argv[1:]
-    worker = Worker()
-    signal.signal(signal.SIGTERM, worker.stop)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+def charge(port: int, worker: str, customer: int, key: str) -> None:
+    with closing(HTTPConnection("127.0.0.1", port)) as service:
+        service.request("POST", "/charges", json.dumps({"customer": customer, "worker": worker}), {"Idempotency-Key": key})
+        service.getresponse()
+
+
+def for_the_page(coordinator: tenure.Coordinator) -> list[object]:
+    """More periodic work, so that the page has something to show."""
+
+    @tenure.leader_scheduled(tenure.LeaderElector(coordinator), "refresh-prices", every=5)
+    def refresh_prices(due: datetime) -> None:
+        time.sleep(0.1 + due.second % 7 / 10)
+
+    @tenure.job(coordinator, "export-orders", every=10, options=tenure.JobOptions(tries=1))
+    def export_orders(run: Run) -> None:
+        time.sleep(0.3)
+        if run.due is not None and run.due.second == 0 and run.due.minute % 2 == 0:
+            raise ConnectionError("the warehouse does not answer (the demo fails this run on purpose)")
+
+    return [refresh_prices, export_orders]
+
+
+def main() -> None:
     end_with_parent()
-    log = RunLog(Path(log_path))
-    with connect(nodes) as coordinator:
-        while not worker.stopped:
-            try:
-                lease = coordinator.acquire(name, lease_time=float(lease_s), wait_time=float(wait_s), auto_extend=True)
-                if lease is not None:
-                    worker.work(lease, log, float(run_s))
-            except CoordinationError as error:
-                sys.stderr.write(f"{type(error).__name__}: {error}\n")
-    return 0
+    given = json.loads(sys.argv[1])
+    if "TENURE_CONNECT" in os.environ:
+        coordinator = tenure.connect()
+    else:
+        coordinator = tenure.join(given["listen"], given["peers"], data_dir=given["data_dir"])
+
+    def customers(run: Run, after: int | None) -> range:
+        return range((after or 0) + 1, given["customers"] + 1)[:100]
+
+    @tenure.job(coordinator, JOB, each=customers, options=OPTIONS)
+    def bill(run: Run, customer: int) -> None:
+        run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_lasts=24 * 3600)
+
+    # Every worker submits the run, and it happens once.
+    bill.submit(RUN)
+    tenure.serve(coordinator, bill, *(for_the_page(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

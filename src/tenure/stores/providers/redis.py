@@ -175,6 +175,10 @@ class RedisStore(Store):
         found = {key.decode(): _seen(stored, None) for key, stored in zip(flat[::2], flat[1::2], strict=True) if key != b"#born"}
         return found, None if after == b"0" else after
 
+    def clear(self, timeout: float) -> None:
+        super().clear(timeout)
+        self._run(timeout, "HDEL", self._hash, "#born")
+
     def listen(self, woken: Callable[[str, str], None]) -> None:
         connection = self._connect(5.0)
         with contextlib.ExitStack() as stack:

@@ -135,5 +135,10 @@ class ZookeeperStore(Store):
                     found[key] = Seen(value or b"", stat.version, None)
         return found, cursor[PAGE:] or None
 
+    def clear(self, timeout: float) -> None:
+        super().clear(timeout)
+        with self._client(timeout) as client:
+            client.delete_async(self._parent).get(timeout=timeout)
+
     def close(self) -> None:
         self._connections.close()

@@ -1,4 +1,4 @@
-"""The judge of the demo must first convict the guilty: overlaps, falling tokens, unfinished runs."""
+"""The judge of the tests with workers finds overlaps, falling tokens and unfinished runs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cli.group.run_log import Run, RunLog, judge, read_runs
+from tests.system.support_run_log import Run, RunLog, judge, read_runs
 
 pytestmark = pytest.mark.fast
 

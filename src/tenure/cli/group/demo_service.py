@@ -1,0 +1,86 @@
+"""The demo's payment service. It knows idempotency keys, and it takes the count. It does not use tenure."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections import Counter
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+
+from tenure.core.runtime.env import boot_clock
+
+CHARGE_S = 0.025
+
+
+class Call(NamedTuple):
+    """One request, and the boot-clock time of its arrival."""
+
+    customer: int
+    key: str
+    worker: str
+    at: float
+
+
+class Count(NamedTuple):
+    """Customers by how often they were charged. ``repeats``: calls that the service recognised by their key, and did not charge."""
+
+    once: int
+    twice: int
+    missed: int
+    repeats: int
+
+
+def count(calls: list[Call], customers: int) -> Count:
+    """A service charges once for each key. The customers are numbered from 1."""
+    by_key = {call.key: call.customer for call in calls}
+    charges = Counter(by_key.values())
+    times = [charges[customer] for customer in range(1, customers + 1)]
+    return Count(times.count(1), sum(each > 1 for each in times), times.count(0), len(calls) - len(by_key))
+
+
+class PaymentService(ThreadingHTTPServer):
+    """Serves on a free port until ``close``.
+
+    Args:
+        withheld: the service charges this customer, but never answers the first call. That is the worst moment for a kill.
+    """
+
+    def __init__(self, withheld: int) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.calls: list[Call] = []
+        self.withheld_call: Call | None = None
+        self._withheld = withheld
+        self._closed = threading.Event()
+        threading.Thread(target=self.serve_forever, args=(0.05,), name="tenure-demo-service", daemon=True).start()
+
+    def charge(self, call: Call) -> None:
+        self.calls.append(call)
+        if call.customer == self._withheld and self.withheld_call is None:
+            self.withheld_call = call
+            self._closed.wait()
+        else:
+            # A real service takes its time.
+            time.sleep(CHARGE_S)
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """A killed worker resets its connection. Any other error shows in the count."""
+
+    def close(self) -> None:
+        self._closed.set()
+        self.shutdown()
+        self.server_close()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: PaymentService
+
+    def do_POST(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.charge(Call(body["customer"], self.headers["Idempotency-Key"], body["worker"], boot_clock()))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """The demo tells its own story."""
