@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import eventually
+from tests.support_required import lacks, library
 
 
 def find_programs() -> Path:
@@ -21,7 +22,7 @@ def find_programs() -> Path:
     found = shutil.which("initdb")
     directories = [Path(found).resolve().parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not directories:
-        pytest.skip("PostgreSQL is not installed: initdb is neither on the PATH nor in /usr/lib/postgresql")
+        lacks("postgresql", "PostgreSQL is not installed: initdb is neither on the PATH nor in /usr/lib/postgresql")
     return directories[-1]
 
 
@@ -35,7 +36,7 @@ def postgres() -> Iterator[str]:
 @contextmanager
 def running_postgres(port: int | None = None) -> Iterator[str]:
     """Gives the address of its Unix socket. With a ``port`` it also listens on 127.0.0.1, and keeps fsync on, as a store must."""
-    psycopg, programs = pytest.importorskip("psycopg"), find_programs()
+    psycopg, programs = library("postgresql", "psycopg"), find_programs()
     # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
     user = "nobody" if os.getuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="postgres-") as home:

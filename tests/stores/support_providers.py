@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
-import shutil
 import signal
 import ssl
 import time
@@ -26,19 +24,6 @@ from tests.stores.support_kills import one_holder_at_a_time
 from tests.stores.support_servers import Server
 
 PASSWORD = "hunter2-secret"
-
-
-def lacks(store: str, reason: str) -> None:
-    """Skip. For a store that ``REQUIRED_STORES`` names, fail instead."""
-    if store in os.environ.get("REQUIRED_STORES", "").split():
-        pytest.fail(reason)
-    pytest.skip(reason)
-
-
-def needs(store: str, library: str, *programs: str) -> None:
-    missing = [name for name in programs if not shutil.which(name, os.F_OK, f"{os.environ['PATH']}:/usr/sbin")]
-    if missing := missing + [library] * (importlib.util.find_spec(library) is None):
-        lacks(store, f"{missing[0]} is not installed")
 
 
 def certificates(directory: str) -> str:

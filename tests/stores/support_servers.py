@@ -16,16 +16,10 @@ import pytest
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.support_postgres import find_programs
+from tests.support_required import library, program
 
 # PostgreSQL and PgBouncer refuse to run as root.
 USER = "nobody" if os.getuid() == 0 else None
-
-
-def program(name: str) -> str:
-    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    if found is None:
-        pytest.skip(f"{name} is not installed")
-    return found
 
 
 class Server:
@@ -82,7 +76,7 @@ class Postgres(Server):
     stop_signal, user = signal.SIGQUIT, USER
 
     def __init__(self, primary: Postgres | None = None) -> None:
-        self.psycopg, programs = pytest.importorskip("psycopg"), find_programs()
+        self.psycopg, programs = library("postgresql", "psycopg"), find_programs()
         super().__init__()
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         if primary is None:
@@ -102,7 +96,7 @@ class PgBouncer(Server):
     user = USER
 
     def __init__(self, server: Postgres) -> None:
-        command, self.psycopg = program("pgbouncer"), server.psycopg
+        command, self.psycopg = program("pgbouncer", "pgbouncer"), server.psycopg
         super().__init__()
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         with open(f"{self.home}/pgbouncer.ini", "w") as file:
@@ -118,7 +112,7 @@ class Redis(Server):
     """``settings``: lines of its configuration file."""
 
     def __init__(self, *settings: str, name: str = "redis-server", sentinel: bool = False) -> None:
-        self.redis, command = pytest.importorskip("redis"), program(name)
+        self.redis, command = library("redis", "redis"), program(name.removesuffix("-server"), name)
         super().__init__()
         self.url = f"redis://127.0.0.1:{self.port}"
         with open(f"{self.home}/redis.conf", "w") as file:

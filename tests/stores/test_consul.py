@@ -17,12 +17,12 @@ from tests.stores.support_providers import (
     ServerContract,
     certificates,
     http,
-    needs,
     refusal,
     take_and_release,
 )
 from tests.stores.support_servers import Server
 from tests.support_cluster import free_ports
+from tests.support_required import needs
 
 
 class Consul(Server):

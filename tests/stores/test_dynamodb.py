@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.stores.support_providers import PASSWORD, ServerContract, needs
+from tests.stores.support_providers import PASSWORD, ServerContract
 from tests.stores.support_servers import Server
+from tests.support_required import needs
 
 # One request at a time: moto's conditional writes are not atomic between threads.
 MOTO = """import sys, moto.server, werkzeug

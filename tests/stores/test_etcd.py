@@ -10,8 +10,9 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tests.stores.support_etcd import Etcd
-from tests.stores.support_providers import PASSWORD, ServerContract, needs, refusal, take_and_release
+from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
 from tests.support_cluster import free_ports
+from tests.support_required import needs
 
 
 @pytest.fixture(scope="module")

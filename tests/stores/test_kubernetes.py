@@ -15,8 +15,9 @@ from tenure.errors import AuthenticationError
 from tenure.stores import lookup
 from tests.house import ROOT
 from tests.stores.support_etcd import Etcd
-from tests.stores.support_providers import PASSWORD, ServerContract, certificates, http, needs, refusal
+from tests.stores.support_providers import PASSWORD, ServerContract, certificates, http, refusal
 from tests.stores.support_servers import Server
+from tests.support_required import needs
 
 
 class ApiServer(Server):

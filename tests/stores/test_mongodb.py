@@ -10,9 +10,10 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
-from tests.stores.support_providers import PASSWORD, ServerContract, needs, refusal, take_and_release
+from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
 from tests.stores.support_servers import Server
 from tests.support import eventually
+from tests.support_required import needs
 
 
 class Mongodb(Server):

@@ -17,12 +17,11 @@ from tests.stores.support_providers import (
     PASSWORD,
     ServerContract,
     certificates,
-    lacks,
-    needs,
     refusal,
     take_and_release,
 )
-from tests.stores.support_servers import Server, program
+from tests.stores.support_servers import Server
+from tests.support_required import lacks, needs, program
 
 
 class Mysql(Server):
@@ -31,13 +30,13 @@ class Mysql(Server):
     def __init__(self, kind: str) -> None:
         name = {"mysql": "mysqld", "mariadb": "mariadbd"}[kind]
         needs(kind, "pymysql", name)
-        if kind == "mysql" and b"MariaDB" in subprocess.check_output([program(name), "--version"]):
+        if kind == "mysql" and b"MariaDB" in subprocess.check_output([program(kind, name), "--version"]):
             lacks(kind, "mysqld is MariaDB's")
         super().__init__()
         self.kind, self.authority = kind, certificates(self.home)
         self.url = f"{kind}+pymysql://root@127.0.0.1:{self.port}/shop"
         self.command = [
-            program(name),
+            program(kind, name),
             "--no-defaults",
             f"--datadir={self.home}/data",
             *["--user=root"] * (os.getuid() == 0),

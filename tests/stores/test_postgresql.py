@@ -24,8 +24,9 @@ from tenure.types import Extended
 from tests.stores.support_kills import one_holder_at_a_time
 from tests.stores.support_servers import PgBouncer, Postgres, running
 from tests.support import eventually
+from tests.support_required import library
 
-psycopg = pytest.importorskip("psycopg")
+psycopg = library("postgresql", "psycopg")
 server = running(Postgres)
 _databases = itertools.count()
 

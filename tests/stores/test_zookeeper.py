@@ -14,9 +14,10 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
-from tests.stores.support_providers import PASSWORD, ServerContract, certificates, needs, refusal, take_and_release
+from tests.stores.support_providers import PASSWORD, ServerContract, certificates, refusal, take_and_release
 from tests.stores.support_servers import Server
 from tests.support_cluster import free_ports
+from tests.support_required import needs
 
 JARS = [
     f"/usr/share/java/{name}.jar"

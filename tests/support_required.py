@@ -1,0 +1,32 @@
+"""A test skips if its store is not installed. ``.ci/run`` names the stores for which it must fail instead."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import shutil
+from typing import Any, NoReturn
+
+import pytest
+
+
+def lacks(store: str, reason: str) -> NoReturn:
+    """Skip. For a store that ``REQUIRED_STORES`` names, fail instead."""
+    if store in os.environ.get("REQUIRED_STORES", "").split():
+        pytest.fail(reason)
+    pytest.skip(reason, allow_module_level=True)
+
+
+def program(store: str, name: str) -> str:
+    return shutil.which(name, os.F_OK, f"{os.environ['PATH']}:/usr/sbin") or lacks(store, f"{name} is not installed")
+
+
+def library(store: str, name: str) -> Any:
+    return importlib.import_module(name) if importlib.util.find_spec(name) else lacks(store, f"{name} is not installed")
+
+
+def needs(store: str, client: str, *programs: str) -> None:
+    library(store, client)
+    for name in programs:
+        program(store, name)
