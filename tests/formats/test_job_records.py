@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tenure.core.jobs import bell
 from tenure.core.jobs.ledger import Ledger
 from tenure.core.jobs.registry import About, about_key
 from tenure.core.jobs.runs import FORMAT, Intent, Marker, RunRecord, Step, Suspect, Verdict, decode, encode
@@ -37,7 +38,7 @@ def samples() -> dict[str, Any]:
     keys = [ledger.key("open", "night"), ledger.key("done", "é"), ledger.verdict_key(ITEM, "k2", 7), ledger.lease_name("night")]
     return {
         **{name: encode(record).decode() for name, record in RECORDS.items()},
-        "keys": [*keys, ledger.bell, about_key("billing"), control_key("every day")],
+        "keys": [*keys, ledger.bell, about_key("billing"), control_key("every day"), bell.KEY],
         "ids of times": [run_id(1000), run_id(1001)],
         "idempotency keys": [key_of(claim, "charge", 0), key_of(claim, "charge", 1)],
         "control": Control(True, 1000, 2, 3000, 4, 5).encode().decode(),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import threading
+import time
+from contextlib import ExitStack
 from datetime import datetime, timezone
 from typing import Any
 
@@ -12,10 +14,13 @@ import pytest
 import tenure
 from tenure import leader_scheduled
 from tenure.cluster.platform import wall_clock
-from tenure.core.jobs.schedules import RUNS_KEPT
+from tenure.core.jobs import bell
+from tenure.core.jobs.schedules import RUNS_KEPT, Control, control_key
 from tenure.core.records import Records
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import schedule as schedules
+from tenure.stores import Seen
+from tenure.stores.providers.memory import MemoryStore
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -163,3 +168,35 @@ def test_time_that_ran_is_not_in_doubt_after_the_group_forgot_it(caplog: pytest.
         schedule._due(coordinator.records.put("schedule:job", str(ran_ms).encode(), lease=lease), None)
         assert schedule._due(None, None, lease) is None
     assert f"first={datetime.fromtimestamp((ran_ms + hour_ms) // 1000, timezone.utc).isoformat()}" in caplog.text
+
+
+def test_idle_schedules_share_one_read_and_still_follow_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys: list[str] = []
+    ran: list[datetime] = []
+    read = MemoryStore.read
+
+    def noted(store: MemoryStore, key: str, timeout: float) -> Seen:
+        keys.append(key)
+        return read(store, key, timeout)
+
+    monkeypatch.setattr(MemoryStore, "read", noted)
+    with tenure.connect("memory://idle-schedules") as coordinator, ExitStack() as stack:
+        elector = tenure.LeaderElector(coordinator)
+        idle = [stack.enter_context(leader_scheduled(elector, f"job-{n}", cron="0 0 29 2 *")(ran.append)) for n in range(20)]
+        eventually(lambda: all(schedule._heard is not None for schedule in idle), 20)
+        began, before = time.monotonic(), len(keys)
+        eventually(lambda: len(keys) >= before + 10, 20)
+        since = keys[before:]
+        assert {key for key in since if key.startswith("r/")} == {f"r/{bell.KEY}"}
+        assert len(since) < len(idle) / 4 * (1 + (time.monotonic() - began) / coordinator.promises.poll_interval)
+        coordinator.jobs.run_now("job-7")
+        eventually(lambda: ran, 20)
+
+
+def test_request_that_rang_no_bell_is_followed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    ran: list[datetime] = []
+    with known() as coordinator, leader_scheduled(tenure.LeaderElector(coordinator), "job", cron="0 0 29 2 *")(ran.append) as schedule:
+        eventually(lambda: schedule._heard is not None, 20)
+        coordinator.records.put(control_key("job"), Control(run_after=0).encode())
+        monkeypatch.setattr(schedules, "LOOK_ANYWAY_S", 0.1)
+        eventually(lambda: ran, 20)

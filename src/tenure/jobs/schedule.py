@@ -21,6 +21,7 @@ from typing import Any, Final, overload
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.jobs.bell import Bell, bell_of
 from tenure.core.jobs.ledger import Store
 from tenure.core.jobs.registry import About, register
 from tenure.core.jobs.schedules import Control, RunLog, at, control_key, log_key
@@ -48,6 +49,8 @@ log = logging.getLogger(__name__)
 NAP_S: Final = 5.0
 # How long a look at requests, or the record of a run's end, may hold up the schedule during an outage.
 ASIDE_S: Final = 1.0
+# For a request whose process died before it rang the bell.
+LOOK_ANYWAY_S: Final = 300.0
 UTC: Final = timezone.utc
 
 
@@ -144,7 +147,10 @@ class ScheduleBase(ABC):
         self._ahead: int | None = None
         # The version of a request that must not be followed.
         self._void = 0
-        self._next_look = 0.0
+        self._bell = Bell()
+        # The bell's value when this schedule last found no request, and when that was.
+        self._heard: bytes | None = None
+        self._looked_at = 0.0
         # The newest time that this process knows was run for. It still knows that when the raft group has forgotten.
         self._seen_ms: int | None = None
         # The operators' record, if the time that is due is that of a request.
@@ -274,7 +280,9 @@ class ScheduleBase(ABC):
         self._plan.sleep(self._now_ms(), share, failed=held or error is not None)
 
     def _nap_s(self) -> float:
-        return min(self._plan.left_ms(self._now_ms()) / 1000, NAP_S)
+        # All schedules of a process wake together, so that one fresh read of the bell serves them all.
+        together_s: float = self._bell.read_at + NAP_S - self._elector._coordinator.monotonic()
+        return min(self._plan.left_ms(self._now_ms()) / 1000, together_s if 0 < together_s < NAP_S else NAP_S)
 
     @abstractmethod
     async def _lead(self) -> RunResult[bool]:
@@ -293,17 +301,25 @@ class ScheduleBase(ABC):
         written: Record = await settled(put(self._key, log.encode(), lease=lease, expected_version=expected, timeout=timeout))
         return written
 
+    async def _look(self) -> None:
+        """Wake up if somebody asked for a run."""
+        now = self._elector._coordinator.monotonic()
+        with contextlib.suppress(CoordinationError):
+            self._bell = bell_of(self._coordinator)
+            rung = await self._bell.hear(Store(self._coordinator, ASIDE_S))
+            if rung == self._heard and now - self._looked_at < LOOK_ANYWAY_S:
+                return
+            control = await self._get(self._control_key, ASIDE_S)
+            if control is not None and self._requested(await self._get(self._key, ASIDE_S), control):
+                self._plan.wake(self._now_ms())
+            else:
+                self._heard, self._looked_at = rung, now
+
     async def _step(self) -> None:
         """After a nap: run if a time is due, or else wake up if somebody asked for a run."""
         await self._register()
         if self._nap_s() > 0:
-            now = self._elector._coordinator.monotonic()
-            if now < self._next_look:
-                return
-            self._next_look = now + self._coordinator.promises.poll_interval
-            with contextlib.suppress(CoordinationError):
-                if self._requested(await self._get(self._key, ASIDE_S), await self._get(self._control_key, ASIDE_S)):
-                    self._plan.wake(self._now_ms())
+            await self._look()
             return
         self._begun = False
         try:

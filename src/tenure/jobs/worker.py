@@ -104,7 +104,6 @@ class Worker(ABC):
         self._process: object = None
         self._counting = threading.Lock()
         self._busy = 0
-        self._next_request = -math.inf
         self._next_sweep: float | None = None
         self._unswept = 0
         self._times: _Times | None = None
@@ -225,10 +224,12 @@ class Worker(ABC):
 
     async def _follow_times(self) -> None:
         await self._register()
-        times, now = self._times, self._ledger.coordinator.blocking.monotonic()
-        if times is None or (times._nap_s() > 0 and now < self._next_request):
+        if (times := self._times) is None:
             return
-        self._next_request = now + self._job.poll
+        if times._nap_s() > 0:
+            await times._look()
+            if times._nap_s() > 0:
+                return
         if self._job.version < Control.read(self.name, await self._ledger.get(control_key(self.name))).below:
             times._sleep(held=True)
             return

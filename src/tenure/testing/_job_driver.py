@@ -128,7 +128,6 @@ class JobDriver:
     async def _work(self) -> None:
         job, ledger, before = self._job, self._job._ledger, None
         while True:
-            job._next_request = -math.inf
             await job._follow_times()
             await job._finder.look(now=True)
             found = {key: record async for key, record in ledger.rows(ledger.records.list(ledger.prefix("open")))}

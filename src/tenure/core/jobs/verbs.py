@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
 
 from tenure.core import arguments
 from tenure.core.errors import Unavailable, UsageError, VersionConflictError
+from tenure.core.jobs.bell import ring
 from tenure.core.jobs.ledger import Ledger, Store, job_name
 from tenure.core.jobs.registry import PREFIX, About, JobState, about_key, open_runs, state_of
 from tenure.core.jobs.runs import (
@@ -205,6 +206,7 @@ class AsyncJobs:
             return replace(control, run_after=token_of(newest), requested_ms=max(now_ms, control.requested_ms + 2))
 
         await change_control(self._store, name, requested)
+        await ring(self._store)
 
     async def _about(self, name: str) -> About:
         for pause in (0.0, *REGISTERING_S):
