@@ -84,6 +84,24 @@ def decode(key: str, seen: Seen) -> Json:
     raise ProtocolError(f"the document {key!r} is damaged", "stop the processes that use it, then delete it from the store")
 
 
+def _keep(cache: OrderedDict[str, T], key: str, value: T) -> None:
+    cache[key] = value
+    cache.move_to_end(key)
+    if len(cache) > CACHED_MAX:
+        cache.popitem(last=False)
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {field: _copy(each) for field, each in value.items()}
+    return [_copy(each) for each in value] if isinstance(value, (list, tuple)) else value
+
+
+def _copy_body(body: Json) -> Json:
+    """Events are most of a document. Copies share them, since no rule edits an event."""
+    return {field: list(each) if field == "events" else _copy(each) for field, each in body.items()}
+
+
 @dataclass(slots=True)
 class Draft:
     """A document while a rule edits it. It is written if ``body`` has changed, or with ``force``."""
@@ -127,6 +145,8 @@ class Documents:
         self._clocks = clocks
         self.epoch: str | None = None
         self._cache: OrderedDict[str, Seen] = OrderedDict()
+        # By key, the last value that this process sent, and its body. Decoding it again would cost more than the request.
+        self._sent: OrderedDict[str, tuple[bytes, Json]] = OrderedDict()
         self._over_at: OrderedDict[str, float] = OrderedDict()
         # The store's clock lies between ``clock() + _least`` and ``clock() + _most``.
         self._least = self._most = 0.0
@@ -201,6 +221,7 @@ class Documents:
         value = f'{{"format":{FORMAT},"id":"{written}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
         if len(value) > DOCUMENT_MAX_BYTES:
             raise refused(f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names")
+        _keep(self._sent, key, (value, _copy_body(body)))
         holder = next((each["node"] for each in body.get("holders", ()) if "ended" not in each), "")
         return Document(written, value, body.get("token", 0), wake, holder)
 
@@ -219,9 +240,11 @@ class Documents:
         while True:
             began = self.clock()
             try:
-                draft = Draft(decode(key, seen), seen)
+                sent = self._sent.get(key)
+                before = sent[1] if sent and sent[0] == seen.value else decode(key, seen)
+                draft = Draft(_copy_body(before), seen)
                 value = edit(draft)
-                changed = draft.force or draft.body != decode(key, seen)
+                changed = draft.force or draft.body != before
             except CoordinationError:
                 if fresh:
                     raise
@@ -231,8 +254,6 @@ class Documents:
             elif not (done := fresh):
                 seen = yield from self.read(key)
             if done:
-                self._cache[key] = seen
-                if len(self._cache) > CACHED_MAX:
-                    self._cache.popitem(last=False)
+                _keep(self._cache, key, seen)
                 return Changed(value, draft.body, seen.epoch, began)
             fresh = True
