@@ -87,3 +87,22 @@ def test_serve_in_asyncio_sees_a_signal_that_another_thread_gets() -> None:
         within_s=5.0,
     )
     assert status == 0, err
+
+
+def test_child_cannot_serve_a_job_that_its_parent_started() -> None:
+    status, out, err, _ = run(
+        """
+        import signal, warnings
+        warnings.simplefilter("ignore", DeprecationWarning)
+        with tenure.job(tenure.local(), "a")(print) as job:
+            if (child := os.fork()) == 0:
+                signal.alarm(3)
+                try:
+                    tenure.serve(job)
+                except UsageError as error:
+                    print("after the fork" in str(error), flush=True)
+                os._exit(0)
+            os.waitpid(child, 0)
+        """
+    )
+    assert (status, out) == (0, "True\n"), err

@@ -6,7 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import pytest
+
 import tenure
+from tenure.core.records import Records
 from tenure.jobs import Job, RunState
 
 QUICK = tenure.JobOptions(backoff=(0, 0), poll=0.01)
@@ -52,3 +55,15 @@ def states(coordinator: tenure.Coordinator, name: str = "job") -> dict[str, str]
 def stepping(coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any) -> Job:
     """One process's copy of a job with one step."""
     return tenure.job(coordinator, "job", version=version, options=QUICK)(lambda run: run.step(step, do, **terms))
+
+
+def before_write(monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1) -> None:
+    put, left = Records.put, [times]
+
+    def interrupted(self: Records, key: str, value: bytes, **options: Any) -> Any:
+        if left[0] and when(key, value):
+            left[0] -= 1
+            act()
+        return put(self, key, value, **options)
+
+    monkeypatch.setattr(Records, "put", interrupted)

@@ -19,7 +19,7 @@ from tenure.jobs import Doubt, Job, Run
 from tenure.jobs.sweep import sweep
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, kill, only, pages, states, stepping
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, before_write, kill, only, pages, states, stepping
 
 pytestmark = pytest.mark.fast
 
@@ -46,18 +46,6 @@ def frozen(fake: FakeCoordinator, meanwhile: Callable[[], object], then: Callabl
         return then(key)
 
     return do
-
-
-def before_write(monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1) -> None:
-    put, left = Records.put, [times]
-
-    def interrupted(self: Records, key: str, value: bytes, **options: Any) -> Any:
-        if left[0] and when(key, value):
-            left[0] -= 1
-            act()
-        return put(self, key, value, **options)
-
-    monkeypatch.setattr(Records, "put", interrupted)
 
 
 class Charges(Service):
@@ -366,36 +354,6 @@ def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator)
 # The store.
 
 
-def test_run_from_a_backup_waits_for_a_person(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    charges = Charges()
-    job = stepping(tenure_local, charges)
-    job.submit("a")
-    saved = tenure_local.records.get("job/open/job/a")
-    assert saved is not None
-    monkeypatch.setattr(tenure_local, "history_began", lambda number: float(number > saved.version))
-    state = job.run("a")
-    assert (state.state, "backup" in str(state.error), charges.effects) == ("failed", True, {})
-    tenure_local.jobs.retry("job", "a")
-    assert job.run("a").state == "done"
-
-
-@pytest.mark.parametrize("from_text", [b'"intents":[{', b'"done":true'], ids=["before the intent", "after the call"])
-def test_full_records_delay_a_step_and_leave_no_doubt(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, from_text: bytes
-) -> None:
-    charges, full = Charges(), []
-
-    def refuse() -> None:
-        full.append(True)
-        raise tenure.Unavailable("a limit is reached")
-
-    before_write(monkeypatch, lambda key, value: bool(full) or from_text in value, refuse, times=4)
-    job = stepping(coordinator, charges)
-    job.run("a")
-    assert charges.effects["ada"] == (from_text == b'"done":true')
-    assert (job.run("a").state, charges.effects) == ("done", {"ada": 1})
-
-
 def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: pytest.MonkeyPatch) -> None:
     with plain() as coordinator:
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_go_back"))
@@ -420,7 +378,7 @@ def test_id_is_forgotten_after_keep_unless_an_open_run_needs_it(tenure_fake: Fak
         assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
         driver.advance(0)
         driver.advance(110)
-    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == ["job/about/job", "job/bell/job"]
+    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == ["job/about/job", "job/bell/job", "job/swept/job"]
 
 
 def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> None:

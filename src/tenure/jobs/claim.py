@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -74,10 +75,16 @@ class Definition:
 
     async def call(self, function: Callable[..., Any], *args: object) -> Any:
         """Call one of the user's functions, and await its result in an asyncio job."""
-        with ending_children():
-            value = function(*args)
-        if not self.ledger.blocks:
-            return await value if isinstance(value, Awaitable) else value
+        try:
+            with ending_children():
+                value = function(*args)
+            if not self.ledger.blocks:
+                return await value if isinstance(value, Awaitable) else value
+        except asyncio.CancelledError as error:
+            # Python 3.10 cannot tell whose cancellation it is. There the try ends as by a kill.
+            if not self.ledger.blocks and getattr(asyncio.current_task(), "cancelling", lambda: 1)():
+                raise
+            raise RuntimeError("the function ended in the CancelledError of another task") from error
         if isawaitable(value):
             check_returned(function, value)
             raise NeverRan("failed", "a function of a blocking job returned an awaitable: use tenure.aio.job")

@@ -175,7 +175,7 @@ class Job(Worker):
         It does not wait if the job's own function calls it.
         """
         self._stop_new_runs()
-        if self._process is this_process() and not _in_a_run_of(self.name) and not on_io_thread():
+        if self._started_in is this_process() and not _in_a_run_of(self.name) and not on_io_thread():
             while not self._threads.close(60.0):
                 pass
 

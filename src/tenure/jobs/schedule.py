@@ -232,6 +232,12 @@ class ScheduleBase(ABC):
                 self._full_name,
                 *(at(each).isoformat() for each in (*doubt, begun_ms)),
             )
+            if record is not None and self._began_ms(record.version) != begun_ms:
+                return self._instead_of(doubt, known)
+        return known
+
+    def _instead_of(self, doubt: tuple[int, int], known: int | None) -> int | None:
+        """The time to run for if a loss of data hides whether the times in ``doubt`` ran. ``known`` is a later one."""
         return known
 
     def _saw(self, ran_ms: int | None) -> None:

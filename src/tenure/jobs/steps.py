@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
 from hashlib import sha1
@@ -81,15 +81,19 @@ class Steps:
     Attributes:
         halt: why this call must end. It holds even if the function catches it.
         busy: a step is under way.
+        unawaited: the steps of an asyncio job that were written, and have not begun.
     """
 
     def __init__(self, claim: Claim) -> None:
         self.claim = claim
         self.halt: Halt | Gone | None = None
         self.busy = False
+        self.unawaited: list[str] = []
         self._asked: set[str] = set()
 
     async def step(self, name: str, do: Callable[[str], Any], key_lasts: object, lookup: Any, repeat_after: object) -> Any:
+        if name in self.unawaited:
+            self.unawaited.remove(name)
         if self.halt is None and self.busy:
             self.halt = Halt("failed", f"step {name!r} began during another step: take one step after the other")
         if self.halt is not None:
@@ -149,11 +153,13 @@ class Steps:
         if lookup is None:
             raise Halt("in_doubt", why)
         noticed = step.noticed = now if step.noticed is None else step.noticed
-        if (found := await claim.job.call(lookup, step.key)) is not None:
+        if found := await claim.job.call(lookup, step.key):
             step.finish(_done(found, now))
-        elif patience is None:
+        elif patience is None or found is not None:
+            # False or an empty list may mean "not found", or be the result.
+            why += ", and its lookup finds nothing" if found is None else f", and its lookup gave {found!r}: return None for 'not found'"
             first, longest = map(seconds, claim.job.options.backoff)
-            raise Halt("in_doubt", f"{why}, and its lookup finds nothing", now + max(claim.job.poll, first, min(now - noticed, longest)))
+            raise Halt("in_doubt", why, now + max(claim.job.poll, first, min(now - noticed, longest)))
         elif now < noticed + patience:
             raise Halt("waiting", f"{why}: waiting for repeat_after", noticed + patience)
         else:
@@ -332,7 +338,8 @@ class Run(_RunBase[Lease]):
             name: tells the step from the others of this run or item. Keep it from release to release.
             do: gets the idempotency key, a UUID that is the same in every try. Returns JSON of at most 4 KiB.
             key_lasts: how long the service remembers a key. Within 90 % of that, the call is repeated. ``math.inf``: always repeat.
-            lookup: asks the service about the key. Returns the step's result, or None if it finds nothing.
+            lookup: asks the service about the key. Returns the step's result, or None if it finds nothing. After another false value,
+                such as False or ``[]``, the run is in doubt.
             repeat_after: if ``lookup`` still finds nothing after this long, call again. A sender frozen for longer makes a duplicate.
         """
         result: T = without_loop(self._steps.step(name, do, key_lasts, lookup, repeat_after))
@@ -342,7 +349,7 @@ class Run(_RunBase[Lease]):
 class AsyncRun(_RunBase[AsyncLease]):
     """``Run`` for a job of ``tenure.aio.job``."""
 
-    async def step(
+    def step(
         self,
         name: str,
         do: Callable[[str], Awaitable[T]],
@@ -350,7 +357,7 @@ class AsyncRun(_RunBase[AsyncLease]):
         key_lasts: Seconds = 0,
         lookup: Callable[[str], Awaitable[T | None]] | None = None,
         repeat_after: Seconds | None = None,
-    ) -> T:
-        """See ``Run.step``. tenure never cancels ``do``, not even after the loss of the lease."""
-        result: T = await self._steps.step(name, do, key_lasts, lookup, repeat_after)
-        return result
+    ) -> Coroutine[Any, Any, T]:
+        """See ``Run.step``. Await it, or the run fails. tenure never cancels ``do``, not even after the loss of the lease."""
+        self._steps.unawaited.append(name)
+        return self._steps.step(name, do, key_lasts, lookup, repeat_after)

@@ -2,11 +2,37 @@
 
 from __future__ import annotations
 
-from tenure.core.jobs.runs import Marker, Suspect, Verdict
+import math
+from typing import Final
+
+from tenure.core.errors import VersionConflictError
+from tenure.core.jobs.runs import Marker, Suspect, Swept, Verdict, decode
 from tenure.core.jobs.schedules import RUNS_KEPT
+from tenure.core.jobs.times import Plan
 from tenure.core.runtime.steps import settled
 from tenure.jobs.claim import Definition
 from tenure.jobs.options import seconds
+
+SWEEPS_PER_KEEP: Final = 24
+
+
+def sweep_pause(job: Definition, plan: Plan | None) -> float:
+    """Seconds between two sweeps. Frequent times would leave many records in a part of ``keep``."""
+    frequent = RUNS_KEPT * plan.every_ms / 1000 if plan and plan.every_ms else math.inf
+    return max(min(seconds(job.options.keep) / SWEEPS_PER_KEEP, frequent), job.poll)
+
+
+async def take_turn(job: Definition, pause: float) -> bool:
+    """Whether this process should sweep now. A record holds the time of the last sweep, so short scripts take their turns, too."""
+    ledger, key = job.ledger, f"job/swept/{job.ledger.name}"
+    last, now = await ledger.get(key), ledger.now()
+    if last is not None and abs(now - decode(Swept, key, last.value).at) < pause:
+        return False
+    try:
+        await ledger.write(key, Swept(now), expected_version=last.version if last else 0)
+    except VersionConflictError:
+        return False
+    return True
 
 
 async def sweep(job: Definition) -> None:

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 # After this many items in a row were set aside, the service is probably down.
 MISSES_MAX: Final = 10
-RESTORED: Final = "this run came with a backup, and may have gone on since: check what happened, then retry or cancel it"
+RESTORED: Final = "the store was restored from a backup or has crashed, so this run may have gone further: check, then retry or cancel it"
 
 
 def ready_at(job: Definition, run: RunRecord) -> float | None:
@@ -156,8 +156,8 @@ async def _call(claim: Claim, *args: object) -> Halt | None:
         if steps.halt is None or not hasattr(error, "exceptions"):
             raise
     ended, steps.halt = steps.halt, Halt("failed", "this run is over: take steps only while the job's function runs")
-    if steps.busy:
-        ended = ended or Halt("failed", "the job's function returned during a step: wait for each step")
+    if steps.busy or steps.unawaited:
+        ended = ended or Halt("failed", "the job's function returned before a step had ended: await each step")
     while steps.busy:
         await claim.ledger.sleep(0.01)
     if isinstance(ended, Gone):
@@ -229,7 +229,7 @@ async def _pass_item(claim: Claim, halt: Halt | None) -> None:
     run.misses = 0 if halt is None else run.misses + 1
     if halt is not None and run.aside is not None:
         await claim.save()
-        _log(ledger.name, run.aside, halt.__cause__)
+        log_state(ledger.name, run.aside, halt.__cause__)
 
 
 def _apply(job: Definition, run: RunRecord, halt: Halt) -> None:
@@ -246,12 +246,16 @@ def _apply(job: Definition, run: RunRecord, halt: Halt) -> None:
 
 
 async def _rest(claim: Claim, cause: BaseException | None) -> None:
+    ledger = claim.ledger
     await claim.save()
-    _log(claim.ledger.name, claim.run, cause)
-    await claim.ledger.ring()
+    log_state(ledger.name, claim.run, cause)
+    await ledger.ring()
+    # If it was cancelled meanwhile, nobody may look at it again.
+    if await ledger.ended(claim.run):
+        await settled(ledger.records.delete(ledger.key("open", claim.run.id), lease=claim.lease))
 
 
-def _log(name: str, run: RunRecord, cause: BaseException | None) -> None:
+def log_state(name: str, run: RunRecord, cause: BaseException | None = None) -> None:
     if run.state == "failed":
         log.error("job.failed name=%s id=%s tries=%d error=%s", name, run.id, run.tries, run.error, exc_info=cause)
     elif run.state == "in_doubt":

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from tenure.core.errors import CoordinationError, FencedError, UsageError, VersionConflictError
 from tenure.core.jobs.ledger import ID_MAX_CHARACTERS, slot
-from tenure.core.jobs.registry import About, register
+from tenure.core.jobs.registry import About, about_key, begin_new_times, register
 from tenure.core.jobs.runs import RunRecord, RunState, as_json
-from tenure.core.jobs.schedules import RUNS_KEPT, Control, RunLog, control_key, run_id
+from tenure.core.jobs.schedules import Control, RunLog, control_key, run_id
 from tenure.core.jobs.times import Plan
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.forks import this_process
@@ -29,17 +29,16 @@ from tenure.jobs.claim import Definition
 from tenure.jobs.finder import Finder
 from tenure.jobs.options import seconds
 from tenure.jobs.schedule import AsyncSchedule, Schedule, ScheduleBase
-from tenure.jobs.sweep import sweep
-from tenure.jobs.tries import create_under, leases_of, ready_at, work
+from tenure.jobs.sweep import sweep, sweep_pause, take_turn
+from tenure.jobs.tries import create_under, leases_of, log_state, ready_at, work
 
 log = logging.getLogger(__name__)
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # So many missed times are submitted before the work on them begins.
 TIMES_AT_ONCE: Final = 20
-# Also a process that lives for a short time sweeps once.
-FIRST_SWEEP_S: Final = 60.0
-SWEEPS_PER_KEEP: Final = 24
+REGISTER_AGAIN_S: Final = 300.0
+TIMES_IN_DOUBT: Final = "the times from {} to {} may have run before a restore or a crash of the store: check, then retry or cancel"
 
 
 class _Times(ScheduleBase):
@@ -47,6 +46,7 @@ class _Times(ScheduleBase):
 
     worker: Worker
     _started_ms: int | None = None
+    _doubt: tuple[int, int] | None = None
 
     def begin(self) -> None:
         self._started_ms = self._now_ms()
@@ -75,8 +75,20 @@ class _Times(ScheduleBase):
         # The same for every process, so that a request makes one run. It is never one of the job's own times.
         return control.requested_ms + (self._plan.between(control.requested_ms - 1, control.requested_ms) is not None)
 
+    def _instead_of(self, doubt: tuple[int, int], known: int | None) -> int | None:
+        # A job loses no time silently. One failed run stands for them all.
+        self._doubt = doubt
+        return doubt[1]
+
     async def _prepare(self, due: int, request: Record | None, lease: AnyLease) -> None:
-        await self.worker._submit_time(due, request, lease)
+        run = self.worker._new_run(run_id(due), ())
+        run.due_ms, run.despite = due, None if request is None else Control.read(self._full_name, request).pauses
+        if self._doubt is not None and due == self._doubt[1]:
+            run.state, run.error = "failed", TIMES_IN_DOUBT.format(*map(run_id, self._doubt))
+        if (found := await create_under(self.worker._job, run, lease)) is not None:
+            self.worker._finder.add(run.id, first=request is not None)
+        if found is run:
+            log_state(self._full_name, run)
 
 
 class _BlockingTimes(_Times, Schedule):
@@ -99,13 +111,12 @@ class Worker(ABC):
         self._finder = Finder(job)
         # Jobs that share a resource queue for it, so that a busy one cannot starve the other.
         self._queues = any(resources)
-        self._registered = False
-        # The process that has started the job.
-        self._process: object = None
+        self._about = About.of(self.name, "job", plan, job.version)
+        self._next_register, self._has_submitted = -math.inf, False
+        self._started_in: object = None
         self._counting = threading.Lock()
         self._busy = 0
-        self._next_sweep: float | None = None
-        self._unswept = 0
+        self._next_sweep = -math.inf
         self._times: _Times | None = None
         if plan is not None:
             coordinator, options = job.ledger.coordinator, ElectionOptions(lease_time=job.options.lease_time, auto_extend=True)
@@ -128,7 +139,7 @@ class Worker(ABC):
     @property
     def started(self) -> bool:
         """Whether ``start`` was called."""
-        return self._process is not None
+        return self._started_in is not None
 
     @abstractmethod
     def _spawn(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -143,7 +154,7 @@ class Worker(ABC):
 
     def _stop_new_runs(self) -> None:
         self._job.stopping.set()
-        if self._process is this_process():
+        if self._started_in is this_process():
             self._wake()
 
     def _begin(self) -> None:
@@ -151,15 +162,19 @@ class Worker(ABC):
             raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
         if self._times is not None:
             self._times.begin()
-        self._process = this_process()
+        self._started_in = this_process()
         self._spawn(self._serve)
 
     # Submitting.
 
     async def _register(self) -> None:
-        if not self._registered:
-            await register(self._ledger, About.of(self.name, "job", self._plan, self._job.version))
-            self._registered = True
+        """Enter the list of all jobs. Repeating that corrects the version after a process of another release has gone."""
+        now = self._ledger.coordinator.blocking.monotonic()
+        if now >= self._next_register:
+            if self._next_register == -math.inf:
+                await begin_new_times(self._ledger, self._about)
+            await register(self._ledger, self._about)
+            self._next_register = now + REGISTER_AGAIN_S
 
     def _new_run(self, id: str, args: tuple[object, ...]) -> RunRecord:
         slot(id)
@@ -170,23 +185,21 @@ class Worker(ABC):
 
     async def _submit(self, run: RunRecord) -> bool:
         ledger = self._ledger
-        await self._register()
+        if not self._has_submitted:
+            # Only a process that works on the job may change its times.
+            found = await ledger.read(About, about_key(self.name))
+            if found is None or found.times == self._about.times:
+                await register(ledger, self._about)
+            self._has_submitted = True
         if await ledger.ended(run) or not await ledger.create(ledger.key("open", run.id), run):
             return False
         await ledger.ring()
-        if self._process is this_process():
+        if self._started_in is this_process():
             self._finder.add(run.id)
             self._wake()
         # Another run with this id may have ended just before the write. Then this one is deleted instead of run.
         marker = await ledger.marker(run.id)
         return marker is None or marker.birth == run.birth
-
-    async def _submit_time(self, due_ms: int, request: Record | None, lease: AnyLease) -> None:
-        run = self._new_run(run_id(due_ms), ())
-        run.due_ms, run.despite = due_ms, None if request is None else Control.read(self.name, request).pauses
-        if await create_under(self._job, run, lease) is not None:
-            self._finder.add(run.id, first=request is not None)
-            self._unswept += 1
 
     async def _run_here(self, id: str, args: tuple[object, ...]) -> RunState:
         run = self._new_run(id, args)
@@ -287,16 +300,15 @@ class Worker(ABC):
             self._finder.give_back(id, again)
 
     def _sweep_is_due(self) -> bool:
-        now, pause = self._ledger.now(), max(seconds(self._job.options.keep) / SWEEPS_PER_KEEP, self._job.poll)
-        if self._next_sweep is None:
-            self._next_sweep = now + min(pause, FIRST_SWEEP_S)
-        if now < self._next_sweep and self._unswept < RUNS_KEPT:
+        now = self._ledger.now()
+        if now < self._next_sweep:
             return False
-        self._next_sweep, self._unswept = now + pause, 0
+        self._next_sweep = now + sweep_pause(self._job, self._plan)
         return True
 
     async def _sweep(self) -> None:
         try:
-            await sweep(self._job)
+            if await take_turn(self._job, sweep_pause(self._job, self._plan)):
+                await sweep(self._job)
         except CoordinationError as error:
             self._complain(error)

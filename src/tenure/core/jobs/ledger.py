@@ -6,6 +6,7 @@
 ``job/verdict/NAME/BIRTH/KEY/N``   a ``Verdict`` on the call with token N; written once, by anybody
 ``job/twice/NAME/KEY``             a ``Suspect``; written by a sender that finds itself overruled
 ``job/about/NAME``                 an ``About``: the entry in the list of all jobs
+``job/swept/NAME``                 a ``Swept``; written by whoever sweeps
 ``job/bell/NAME``                  random bytes that change when there is new work, so nobody lists to find out
 =================================  ==========================================================================
 """

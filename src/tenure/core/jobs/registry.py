@@ -10,7 +10,7 @@ from typing import Final, Literal
 from tenure.core.errors import UsageError
 from tenure.core.jobs.ledger import Ledger, Store, slot
 from tenure.core.jobs.runs import Marker, RunRecord, RunState
-from tenure.core.jobs.schedules import Control, RunLog, ScheduledRun, at, control_key, log_key, ms_of, run_id
+from tenure.core.jobs.schedules import Control, RunLog, ScheduledRun, at, change_control, control_key, log_key, ms_of, run_id
 from tenure.core.jobs.times import Plan, zone_of
 from tenure.core.runtime.steps import settled
 from tenure.core.values import Record
@@ -29,7 +29,7 @@ class JobState:
         next_run: None if it is paused, has no further time, or this process lacks the extra ``cron``.
         below: versions below this one are paused; 0 if there is no such pause.
         requested: ``run_now`` was called, and no run has begun since.
-        version: of a job, in the process that started last.
+        version: of a job, in the process that registered last. A started job registers again every five minutes.
         runs: the newest 20 scheduled runs, newest first.
         open: the runs of a job that have not ended, oldest first. ``after`` is their progress.
         error: of the newest open run that has one. For other kinds, of the last run that failed.
@@ -51,12 +51,12 @@ class JobState:
     def stuck(self) -> list[RunState]:
         """The open runs that need a person: those in doubt, the failed ones, and those that a rollback has left without a process."""
         version = self.version or 0
-        return [run for run in self.open if run.state in ("in_doubt", "failed") or (run.state == "ready" and run.version > version)]
+        return [run for run in self.open if run.state in ("in_doubt", "failed") or (run.state != "running" and run.version > version)]
 
 
 @dataclass
 class About:
-    """What the process that started last says about a job.
+    """What the process that registered last says about a job.
 
     Attributes:
         every_ms, cron, zone: the times of a job or a schedule. Other schedulers have only ``times``.
@@ -95,6 +95,21 @@ async def register(store: Store, about: About) -> None:
     """Write ``about`` unless it stands there already."""
     if await store.read(About, about_key(about.name)) != about:
         await store.write(about_key(about.name), about)
+
+
+async def begin_new_times(store: Store, about: About) -> None:
+    """If ``about`` changes a job's times, let them count from now. Else a job that moves from 2:00 to 3:00 would run again for today.
+
+    If one of the old times was missed, the new ones are caught up in its place.
+    """
+    name, now_ms = about.name, round(store.now() * 1000)
+    old = await store.read(About, about_key(name))
+    if old is None or about.times in (None, old.times):
+        return
+    last_ms = RunLog.read(name, await store.get(log_key(name))).last_ms
+    resumed_ms = Control.read(name, await store.get(control_key(name))).resumed_ms
+    if last_ms is not None and (old.times is None or (old.next_ms(max(last_ms, resumed_ms)) or 0) > now_ms):
+        await change_control(store, name, lambda control, *_: replace(control, resumed_ms=now_ms))
 
 
 async def open_runs(ledger: Ledger) -> list[RunRecord]:

@@ -224,6 +224,13 @@ class Suspect:
         return Doubt(self.step, self.key, self.token, self.node_id, datetime.fromtimestamp(self.sent, timezone.utc), self.job, self.id)
 
 
+@dataclass
+class Swept:
+    """When a process last began to delete a job's old records."""
+
+    at: float
+
+
 def encode(value: object) -> bytes:
     """The bytes of a record that holds one of this module's classes."""
     return json.dumps({"format": FORMAT, **_given(value)}, separators=(",", ":"), default=_given).encode()

@@ -143,15 +143,19 @@ class AsyncJobs:
     async def cancel(self, name: str, id: str) -> None:
         """End an open run for good. If it is running, it stops before one of its next steps or items, within about ``poll`` seconds.
 
-        Items that it has set aside are runs of their own, and go on. Raises UsageError if there is no such open run.
+        A run that finishes within that time is done all the same. Items that it has set aside are runs of their own, and go on.
+        Raises UsageError if there is no such open run.
         """
         ledger = Ledger(self._coordinator, name)
         run = await _existing(ledger, id)
         async with ledger.holding(id) as lease:
             marker, key = Marker.of(run, "cancelled", ledger.now()), ledger.key("done", id)
-            if not await ledger.create(key, marker, lease) and not await ledger.ended(run):
+            first = None if await ledger.create(key, marker, lease) else await ledger.marker(id)
+            if first is not None and not first.ends(run):
                 # The marker is that of an earlier run with this id.
                 await ledger.write(key, marker, lease)
+            elif first is not None and first.state == "done":
+                raise UsageError(f"run {id!r} of {name!r} is done", "it has ended before it could be cancelled")
             if lease is not None:
                 await settled(ledger.records.delete(ledger.key("open", id), lease=lease))
         await ledger.ring()
