@@ -19,6 +19,7 @@ from tests.system.test_backup import said
 SHORT = tenure.JobOptions(lease_time=1, poll=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.shows("K13")
 @pytest.mark.timeout(120)
 def test_run_from_a_backup_waits_for_a_person(tmp_path: Path) -> None:
