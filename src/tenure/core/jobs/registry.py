@@ -10,7 +10,17 @@ from typing import Final, Literal
 from tenure.core.errors import UsageError
 from tenure.core.jobs.ledger import Ledger, Store, slot
 from tenure.core.jobs.runs import Marker, RunRecord, RunState
-from tenure.core.jobs.schedules import Control, RunLog, ScheduledRun, at, change_control, control_key, log_key, ms_of, run_id
+from tenure.core.jobs.schedules import (
+    Control,
+    RunLog,
+    ScheduledRun,
+    at,
+    change_control,
+    control_key,
+    log_key,
+    ms_of,
+    run_id,
+)
 from tenure.core.jobs.times import Plan, zone_of
 from tenure.core.runtime.steps import settled
 from tenure.core.values import Record
