@@ -44,7 +44,7 @@ def test_step_without_await_fails_the_run(tenure_local: tenure.Coordinator) -> N
 @pytest.mark.parametrize("in_step", [True, False])
 def test_cancellation_of_another_task_is_an_error_of_the_try(tenure_local: tenure.Coordinator, in_step: bool) -> None:
     async def waits_for_a_cancelled_task(key: str = "") -> None:
-        other = asyncio.ensure_future(asyncio.sleep(DAY))
+        other = asyncio.ensure_future(asyncio.Event().wait())
         other.cancel()
         await other
 
@@ -64,7 +64,7 @@ def test_cancelled_caller_ends_the_function_and_releases_the_run(tenure_local: t
         async def job(run: AsyncRun) -> None:
             inside.set()
             try:
-                await asyncio.sleep(DAY)
+                await asyncio.Event().wait()
             finally:
                 await asyncio.sleep(0)
                 left.set()
