@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +25,8 @@ STEPS = {"charge": Step("k1", 2, done=True, result={"id": "é"}), "mail": Step("
 ITEM = RunRecord("night:4", "b1", 1.5, 2, ["a"], 1000, 3, "in_doubt", 2, 9.5, "why", None, 4, STEPS, "night", 6, None, 0, 2.5, "host:1", 1)
 RECORDS = {
     "run": RunRecord("night", "b1", 1.5, 2, after=4, aside=ITEM, misses=1),
-    "marker": Marker.of(ITEM, "done", 10.5),
+    # Without the keys that were added since.
+    "marker": replace(Marker.of(ITEM, "done", 10.5), steps=None),
     "verdict": Verdict(False, "person", 8.5, new_key=True),
     "suspect": Suspect("billing", "night:4", "mail", "k2", 7, "host:1", 5.5, 11.5),
     "about": About("billing", "job", "@daily UTC", None, "@daily", "UTC", 2),

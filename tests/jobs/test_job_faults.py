@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import math
 from collections.abc import Callable
 from dataclasses import replace
@@ -151,10 +152,19 @@ def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenu
     assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.twice()) == 1 + repeated
 
 
+@pytest.mark.parametrize("text", ["x" * 400, "\N{BOMB}" * 400])
+def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
+    job = tenure.job(tenure_local, "job", options=replace(QUICK, tries=40))(lambda run: [].index(text))
+    assert [job.run("a").state for _ in range(40)][-1] == "failed"
+    assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]
+
+
 def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(coordinator: tenure.Coordinator) -> None:
     job = stepping(coordinator, lambda key: 1 / 0, key_lasts=math.inf)
     assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
-    assert len(coordinator.records.get("job/open/job/a").value) < 900  # type: ignore[union-attr]
+    stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]
+    assert len(stored.pop("failures")) == 10
+    assert len(json.dumps(stored)) < 900
     coordinator.jobs.resolve("job", "a", done=True)
     assert job.run("a").state == "done"
 
@@ -399,7 +409,7 @@ def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(tenu
     assert (job.run("a").state, len(calls)) == ("done", 1)
 
 
-@pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 13)], ids=["count", "size"])
+@pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 12)], ids=["count", "size"])
 def test_step_without_room_for_its_result_is_not_called(tenure_local: tenure.Coordinator, result: str, most: int) -> None:
     done: list[object] = []
     job = tenure.job(tenure_local, "job")(lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)])  # type: ignore[func-returns-value]

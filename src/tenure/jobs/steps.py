@@ -28,8 +28,8 @@ L = TypeVar("L", Lease, AsyncLease)
 STEPS_MAX: Final = 100
 STEP_NAME_MAX: Final = 100
 INTENTS_KEPT: Final = 3
-# Besides the result, the record needs room for the step's intents and for an error.
-SPARE_BYTES: Final = 8192
+# Besides the result, the record needs room for the step's intents, for an error, and for the failed tries.
+SPARE_BYTES: Final = 12_288
 # A key is trusted for this part of its life. The rest is for clocks that differ, and for the call's way.
 KEY_TRUSTED: Final = 0.9
 # How long a sender tries to hand in what it knows, in lease times.

@@ -109,6 +109,8 @@ async def _try(claim: Claim) -> None:
         return
     # A try counts before it begins, so a run that kills its process fails in the end.
     spent = Halt("waiting", "its process died, or lost the lease, in its last try") if run.tries >= job.options.tries else None
+    if run.state == "running":
+        run.note_failure(ledger.now(), "its process died, or lost the lease")
     # While a run only looks again, a person can still answer.
     run.state = "in_doubt" if run.state == "in_doubt" else "running"
     run.tries, run.version = run.tries + (spent is None), job.version
@@ -224,9 +226,10 @@ async def _pass_item(claim: Claim, halt: Halt | None) -> None:
     if halt is not None:
         base = 0 if ledger.coordinator.promises.global_order else claim.lease.token
         run.aside = replace(run, id=f"{run.id}:{run.item}", parent=run.id, token_base=base, args=[], after=None, misses=0)
+        run.aside.failures = run.aside.items = None
         _apply(claim.job, run.aside, halt)
     run.after, run.item, run.steps, run.tries, run.error = run.item, None, {}, 1, None
-    run.misses = 0 if halt is None else run.misses + 1
+    run.misses, run.items = 0 if halt is None else run.misses + 1, (run.items or 0) + 1
     if halt is not None and run.aside is not None:
         await claim.save()
         log_state(ledger.name, run.aside, halt.__cause__)
@@ -235,6 +238,8 @@ async def _pass_item(claim: Claim, halt: Halt | None) -> None:
 def _apply(job: Definition, run: RunRecord, halt: Halt) -> None:
     """Put a run into the state in which ``halt`` leaves it."""
     run.state, run.error, run.wake = halt.state, halt.why, halt.wake
+    if halt.why and (halt.state == "failed" or halt.__cause__ is not None):
+        run.note_failure(job.ledger.now(), halt.why)
     if halt.state == "waiting" and halt.wake is None:
         if run.tries < job.options.tries:
             run.wake = job.ledger.now() + pause_after(job.options, run.tries)

@@ -18,7 +18,7 @@ import contextlib
 import logging
 import re
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
@@ -165,12 +165,22 @@ class Ledger(Store):
     async def open_runs(self) -> list[RunRecord]:
         """All open runs, oldest first. One that has got the verdict it waited for is ready."""
         runs = sorted((run for _, run in await self.all(RunRecord, self.prefix("open"))), key=lambda run: (run.created, run.id))
-        asking = [run for run in runs if run.state in ("waiting", "in_doubt") and run.open_step()]
-        given = {key async for key, _ in self.rows(self.records.list(self.prefix("verdict")))} if asking else set()
-        for run in asking:
-            if any(self.verdict_key(run, step.key, intent.token) in given for step in run.steps.values() for intent in step.intents):
-                run.state = "ready"
+        if any(run.state in ("waiting", "in_doubt") and run.open_step() for run in runs):
+            self.mark_answered(runs, {key async for key, _ in self.rows(self.records.list(self.prefix("verdict")))})
         return runs
+
+    def mark_answered(self, runs: list[RunRecord], verdicts: Container[str]) -> None:
+        """Mark as ready the runs that wait for one of these verdicts, given by their keys."""
+        for run in runs:
+            keys = (self.verdict_key(run, step.key, intent.token) for step in run.steps.values() for intent in step.intents)
+            if run.state in ("waiting", "in_doubt") and any(key in verdicts for key in keys):
+                run.state = "ready"
+
+    def mark_orphans(self, runs: list[RunRecord], held: Container[str]) -> None:
+        """Mark as ready the running runs whose leases are not among these names."""
+        for run in runs:
+            if run.state == "running" and self.lease_name(run.id) not in held:
+                run.state = "ready"
 
     async def ring(self) -> None:
         """Tell all processes to list the runs again. If this fails, they do it a little later by themselves."""

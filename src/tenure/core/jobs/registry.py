@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final, Literal
 
@@ -71,6 +71,7 @@ class About:
     Attributes:
         every_ms, cron, zone: the times of a job or a schedule. Other schedulers have only ``times``.
         owner: the name that another scheduler leads.
+        since: when this was written, in seconds since 1970. Nobody expects a run for an earlier time.
     """
 
     name: str
@@ -81,13 +82,15 @@ class About:
     zone: str = "UTC"
     version: int | None = None
     owner: str | None = None
+    jitter_ms: int | None = None
+    since: float | None = field(default=None, compare=False)
 
     @classmethod
     def of(cls, name: str, kind: Kind, plan: Plan | None, version: int | None = None) -> About:
         if plan is None:
             return cls(name, kind, version=version)
         times = f"{plan.cron} {plan.zone}" if plan.every_ms is None else f"every {plan.every_ms / 1000:.10g} s"
-        return cls(name, kind, times, plan.every_ms, plan.cron, str(plan.zone), version)
+        return cls(name, kind, times, plan.every_ms, plan.cron, str(plan.zone), version, jitter_ms=plan.jitter_ms or None)
 
     def next_ms(self, now_ms: int) -> int | None:
         # This process may lack the extra or the time zone.
@@ -104,7 +107,7 @@ def about_key(name: str) -> str:
 async def register(store: Store, about: About) -> None:
     """Write ``about`` unless it stands there already."""
     if await store.read(About, about_key(about.name)) != about:
-        await store.write(about_key(about.name), about)
+        await store.write(about_key(about.name), replace(about, since=store.now()))
 
 
 async def begin_new_times(store: Store, about: About) -> None:
@@ -125,10 +128,8 @@ async def begin_new_times(store: Store, about: About) -> None:
 async def open_runs(ledger: Ledger) -> list[RunRecord]:
     """The open runs of a job. One whose process is gone is ready."""
     runs = await ledger.open_runs()
-    if running := [run for run in runs if run.state == "running"]:
-        held = {lease.name async for lease in ledger.rows(ledger.coordinator.leases(f"job/{ledger.name}/"))}
-        for run in running:
-            run.state = "running" if ledger.lease_name(run.id) in held else "ready"
+    if any(run.state == "running" for run in runs):
+        ledger.mark_orphans(runs, {lease.name async for lease in ledger.rows(ledger.coordinator.leases(f"job/{ledger.name}/"))})
     return runs
 
 
@@ -145,7 +146,7 @@ async def state_of(store: Store, about: About) -> JobState:
         runs = tuple([_as_it_went(run, by_id.get(id := run_id(ms_of(run.due))) or await ledger.marker(id)) for run in log.runs])
         error = next((run.error for run in reversed(opened) if run.error), None)
     elif about.kind == "schedule":
-        record, runs = await _schedule_runs(store, name, record)
+        record, runs = await schedule_runs(store, name, record)
     next_ms = None if control.paused else log.next_ms if about.owner else about.next_ms(round(store.now() * 1000))
     return JobState(
         name, about.kind, about.times, None if next_ms is None else at(next_ms), control.paused, control.below,
@@ -159,10 +160,12 @@ def _as_it_went(submitted: ScheduledRun, run: RunRecord | Marker | None) -> Sche
         return replace(submitted, ended=None, outcome="unknown")
     began = submitted.began if run.began is None else at(round(run.began * 1000))
     ended = at(round(run.at * 1000)) if isinstance(run, Marker) else None
-    return ScheduledRun(submitted.due, began, ended, "completed" if run.state == "done" else run.state, run.node_id or "", run.token or 0)
+    went = ScheduledRun(submitted.due, began, ended, "completed" if run.state == "done" else run.state, run.node_id or "", run.token or 0)
+    return went if isinstance(run, Marker) else replace(went, error=run.error)
 
 
-async def _schedule_runs(store: Store, name: str, record: Record | None) -> tuple[Record | None, tuple[ScheduledRun, ...]]:
+async def schedule_runs(store: Store, name: str, record: Record | None) -> tuple[Record | None, tuple[ScheduledRun, ...]]:
+    """The newest record of a schedule, and its runs. The outcome of one whose process is gone is unknown."""
     while True:
         leader = (await settled(store.coordinator.state(name, consistent=True))).leader
         # A run may have begun or ended meanwhile.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from datetime import datetime, timezone
 from typing import Any, Final, Literal, TypeVar
 
@@ -17,6 +17,8 @@ State = Literal["ready", "running", "waiting", "in_doubt", "failed", "done", "ca
 FORMAT: Final = 1
 RESULT_MAX_BYTES: Final = 4096
 ERROR_MAX_CHARACTERS: Final = 300
+FAILURES_MAX_BYTES: Final = 2048
+STEPS_REMEMBERED: Final = 10
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
 
@@ -114,6 +116,8 @@ class RunRecord:
         aside: an item that this loop has given up, and whose own run may not exist yet.
         misses: how many items in a row were set aside.
         began, node_id, token: when its first try began, and who made the last one.
+        failures: for people, the newest tries that went wrong, oldest first. Each has its time, its process and its error.
+        items: for people, how many items its loop has passed.
     """
 
     id: str
@@ -137,6 +141,8 @@ class RunRecord:
     began: float | None = None
     node_id: str | None = None
     token: int | None = None
+    failures: list[list[Any]] | None = None
+    items: int | None = None
 
     def __post_init__(self) -> None:
         # JSON gives mappings.
@@ -144,6 +150,13 @@ class RunRecord:
         for step in self.steps.values():
             step.intents = [_built(Intent, intent) for intent in step.intents]
         self.aside = self.aside and _built(RunRecord, self.aside)
+
+    def note_failure(self, now: float, error: str) -> None:
+        """Remember a try that went wrong. The oldest ones make room."""
+        failures = [*(self.failures or ()), [round(now, 3), self.node_id, error]]
+        while len(_ENCODER.encode(failures)) > FAILURES_MAX_BYTES:
+            del failures[0]
+        self.failures = failures
 
     def open_step(self) -> tuple[str, Step] | None:
         """The step whose outcome is unknown. There is at most one: no other step begins meanwhile."""
@@ -179,7 +192,7 @@ class Verdict:
 
 @dataclass
 class Marker:
-    """Says that a run has ended, so that its id does not run again."""
+    """Says that a run has ended, so that its id does not run again. ``steps`` has the names of the first ones that it finished."""
 
     id: str
     birth: str
@@ -192,12 +205,15 @@ class Marker:
     began: float | None = None
     node_id: str | None = None
     token: int | None = None
+    failures: list[list[Any]] | None = None
+    items: int | None = None
+    steps: list[str] | None = None
 
     @classmethod
     def of(cls, run: RunRecord, state: State, now: float) -> Marker:
-        marker = cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after)
-        # There may be very many of those that no schedule shows.
-        return marker if run.due_ms is None else replace(marker, began=run.began, node_id=run.node_id, token=run.token)
+        steps = [name for name, step in run.steps.items() if step.done][:STEPS_REMEMBERED]
+        history = (run.began, run.node_id, run.token, run.failures, run.items, steps or None)
+        return cls(run.id, run.birth, now, run.version, state, run.due_ms, run.parent, run.after, *history)
 
     def ends(self, run: RunRecord) -> bool:
         """Whether ``run`` must not go on. An item of a new loop is not ended by the same item of an earlier one."""

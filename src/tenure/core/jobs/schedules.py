@@ -22,6 +22,8 @@ from tenure.core.values import Record
 
 Outcome = Literal["completed", "failed", "sent"]
 RUNS_KEPT: Final = 20
+# So many errors of the longest kind fit into a record.
+ERRORS_KEPT: Final = 10
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _OPTIONAL: Final = ("requested_ms", "below", "pauses")
 _UNREADABLE: Final = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
@@ -57,6 +59,7 @@ class ScheduledRun:
         outcome: ``"unknown"`` if the process died, lost its lease, or could not write down the end. ``"sent"``: Celery beat has sent
             the task. The run of a job has its state here until it is ``"completed"``.
         node_id, token: who ran it, and under which lease.
+        error: why it failed. A schedule remembers that of its newest ten failures.
     """
 
     due: datetime
@@ -65,6 +68,7 @@ class ScheduledRun:
     outcome: Outcome | State | Literal["unknown"]
     node_id: str
     token: int
+    error: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +100,8 @@ class RunLog:
                 ScheduledRun(at(due), at(began), None if ended is None else at(ended), _text(outcome), _text(node_id), int(token))
                 for due, began, ended, outcome, node_id, token in found["runs"]
             ]
+            for place, error in found.get("errors", ()):
+                runs[place] = replace(runs[place], error=_text(error))
             last_ms, next_ms, followed_ms = map(_whole, (found["last"], found.get("next"), found.get("followed")))
             at(next_ms or 0)
             return cls(last_ms, tuple(runs), _text(found.get("error", "")) or None, next_ms, followed_ms)
@@ -107,7 +113,8 @@ class RunLog:
             (ms_of(run.due), ms_of(run.began), None if run.ended is None else ms_of(run.ended), run.outcome, run.node_id, run.token)
             for run in self.runs
         ]
-        more = {"error": self.error, "next": self.next_ms, "followed": self.followed_ms}
+        errors = [(place, run.error) for place, run in enumerate(self.runs) if run.error][:ERRORS_KEPT]
+        more = {"error": self.error, "next": self.next_ms, "followed": self.followed_ms, "errors": errors or None}
         given = {key: value for key, value in more.items() if value is not None}
         return json.dumps({"last": self.last_ms, "runs": runs, **given}, separators=(",", ":")).encode()
 
@@ -120,8 +127,9 @@ class RunLog:
         return replace(self, runs=self.runs[1:])
 
     def end(self, now_ms: int, outcome: Outcome, error: BaseException | None = None) -> RunLog:
-        text = self.error if error is None else f"{type(error).__name__}: {error}"[:ERROR_MAX_CHARACTERS].encode(errors="replace").decode()
-        return replace(self, runs=(replace(self.runs[0], ended=at(now_ms), outcome=outcome), *self.runs[1:]), error=text)
+        text = None if error is None else f"{type(error).__name__}: {error}"[:ERROR_MAX_CHARACTERS].encode(errors="replace").decode()
+        ended = replace(self.runs[0], ended=at(now_ms), outcome=outcome, error=text)
+        return replace(self, runs=(ended, *self.runs[1:]), error=text or self.error)
 
 
 @dataclass(frozen=True, slots=True)

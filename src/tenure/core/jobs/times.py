@@ -132,7 +132,7 @@ class Plan:
         self.every_ms = None if every is None else arguments.duration_ms(every, "every", SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS)
         self._ticks: Every | Cron = Cron(cron, zone) if self.every_ms is None else Every(self.every_ms)
         self.cron = None if cron is None else str(cron)
-        self._jitter_ms = arguments.duration_ms(jitter, "jitter", 0, SCHEDULE_JITTER_MAX_MS)
+        self.jitter_ms = arguments.duration_ms(jitter, "jitter", 0, SCHEDULE_JITTER_MAX_MS)
         self._catch_up = catch_up
         self.zone = zone
         self._since = 0
@@ -173,7 +173,7 @@ class Plan:
     def sleep(self, now_ms: int, share: float, *, failed: bool) -> None:
         """Sleep until the next time plus a ``share`` of the jitter, or for a shorter time after a failure that can be caught up."""
         self._asleep = now_ms
-        self._until = self._ticks.after(now_ms) + round(self._jitter_ms * share)
+        self._until = self._ticks.after(now_ms) + round(self.jitter_ms * share)
         if failed and self._catch_up != "none":
             self._until = min(self._until, now_ms + RETRY_MS)
 
