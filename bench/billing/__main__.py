@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 import tempfile
@@ -17,11 +18,12 @@ import psycopg
 from bench.billing.books import SCHEMA, count
 from bench.billing.director import WORKERS, Director
 from bench.billing.service import Payments
+from bench.peers import install, servers
 from bench.report import say
+from tenure.jobs import RunState
 from tenure.testing import NodeGroup, free_ports
 from tests.support_postgres import running_postgres
 
-STALLED_S = 60
 BAR = 30
 ONE_SERVER = "postgresql"
 
@@ -29,9 +31,10 @@ DESCRIPTION = f"""\
 Bills customers through an HTTP service and writes their invoices to PostgreSQL, while everything fails.
 
 {WORKERS} workers are killed, frozen for longer than their leases, and cut off. Raft leaders are killed. Tenants come and go.
-Two more jobs write the same row. Release 2 replaces release 1, and is rolled back. The service counts the charges.
+Two more jobs write the same row. Release 2, which also sends receipts, replaces release 1 and is rolled back. The service counts.
 
-The exit status is 1 if a customer is charged twice or lost, or an update is lost. With keys it is also 1 if one is in doubt.
+The exit status is 1 if a charge or a receipt is doubled or lost, an update is lost, or the work comes to a halt.
+With keys it is also 1 if a customer is in doubt, except for a receipt that was open at the rollback: release 1 has no such step.
 """
 EPILOG = """\
 It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psycopg and pytest.
@@ -41,6 +44,7 @@ It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psy
     python -m bench.billing --no-keys                   a service that knows no idempotency keys
     python -m bench.billing --items 10000 --kills 100 --connect postgresql
                                                         no nodes: the new PostgreSQL server is the only one
+    python -m bench.billing.compare                     a table with redis-py's Lock and DBOS
 """
 
 
@@ -55,13 +59,29 @@ def parse() -> argparse.Namespace:
     add("--cuts", type=int, help="times that a worker is cut off from a coordinator on TCP (default 1 + kills / 100)")
     add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service charges at every call")
-    add("--lease", type=int, default=2, metavar="S", help="the lease time in seconds (default 2)")
-    add("--latency", type=float, default=0.05, metavar="S", help="seconds that a charge takes (default 0.05)")
+    add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
+    add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
+    add("--unanswered", type=float, default=0.003, metavar="SHARE", help="of the calls, which get no answer (default 0.003)")
+    add("--no-restart", action="store_true", help="a killed worker never returns; needs --billing-only")
+    add("--billing-only", action="store_true", help="one release, and no jobs on the shared row")
+    add("--calm", action="store_true", help="measure speed: --billing-only without faults or latency, and all tenants at once")
+    add("--library", choices=("tenure", "redis", "dbos"), default="tenure", help="the other two imply --billing-only")
+    add("--patience", type=int, default=60, metavar="S", help="give up when nobody was charged for so long (default 60)")
+    add("--no-fsync", action="store_true", help="the new nodes and their database do not wait for the disk")
     add("--seed", type=int, default=1, help="of the faults' moments and victims (default 1)")
     add("--connect", metavar="TARGET", help="raft nodes or a store's URL, with no jobs in it yet (default: three new nodes)")
     add("--database", metavar="URL", help="an empty PostgreSQL database for the invoices (default: a new server)")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
+    if options.calm:
+        vars(options).update(kills=0, freezes=0, cuts=0, node_kills=0, latency=0, unanswered=0)
+    options.billing_only |= options.calm or options.library != "tenure"
+    if options.no_restart and not (options.billing_only and options.kills < WORKERS):
+        parser.error(f"--no-restart needs --billing-only, and fewer than {WORKERS} kills")
+    if options.library != "tenure" and (options.connect or options.database):
+        parser.error("--library starts its own servers: leave out --connect and --database")
+    if options.no_fsync and (options.connect or options.library != "tenure"):
+        parser.error("--no-fsync is for new nodes: leave out --connect and --library")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):
         if getattr(options, name) is None:
             setattr(options, name, 1 + options.kills // kills_for_one)
@@ -80,49 +100,92 @@ def draw(director: Director, charged: int, end: str = "") -> None:
     sys.stderr.write(f"\r[{bar:<{BAR}}] {charged} charged, {director.happened['kills']} of {options.kills} kills{end}")
 
 
-def direct(director: Director) -> set[int]:
-    """Returns the customers in doubt, when all others are billed or nothing moves any more."""
+def direct(director: Director) -> list[RunState] | None:
+    """Returns the runs in doubt, when all others are done. None: the work has come to a halt."""
     charged, moved_at, next_look = 0, time.monotonic(), 0.0
-    while (now := time.monotonic()) < moved_at + STALLED_S:
+    while (now := time.monotonic()) < moved_at + director.options.patience:
         director.step()
         if now >= next_look:
             next_look = now + 0.5
             if len(director.service.charges) > charged:
                 charged, moved_at = len(director.service.charges), now
                 draw(director, charged)
-            elif (listed := director.listed()) is not None:
+            elif (doubts := director.doubts()) is not None:
                 draw(director, charged, "\n")
-                return listed
-        time.sleep(0.005)
-    left = "\n".join(map(str, director.coordinator.jobs.runs()))
-    raise SystemExit(f"\nnobody was charged for {STALLED_S} s. These runs are open:\n{left}")
+                return doubts
+        time.sleep(0.01)
+    say(f"\nnobody was charged for {director.options.patience} s", sys.stderr)
+    for run in director.coordinator.jobs.runs() if director.coordinator else ():
+        if run.state != "in_doubt":
+            say(str(run), sys.stderr)
+    return None
 
 
-def judge(director: Director, listed: set[int], seconds: float) -> bool:
+def percentiles(seconds: list[float]) -> str:
+    return " and ".join(f"{seconds[int(len(seconds) * share)]:.2f} s" for share in (0.5, 0.99)) if seconds else "none"
+
+
+def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
     """Print the figures, and return whether the promises were kept."""
 
     def column(query: str) -> list[Any]:
         return [row[0] for row in director.database.execute(query)]
 
-    service = director.service
+    service, keys = director.service, not director.options.no_keys
+    # With keys, release 2 would have repeated these calls. Release 1 cannot.
+    rolled_back = [run for run in doubts if keys and run.doubt and run.doubt.step == "receipt" and "does not reach" in str(run.error)]
+    listed = {int(run.id.partition(":")[2]) for run in doubts if run not in rolled_back}
     found = count(column("SELECT id FROM customers WHERE NOT gone"), service.charges, set(column("SELECT customer FROM invoices")), listed)
-    (lost_updates,) = column("SELECT (SELECT count(*) FROM writes) - total FROM totals")
-    takeovers = sorted(service.takeovers) or [0.0]
-    figures = {
-        "charged once": found.once,
+    by_release_2 = column("SELECT customer FROM invoices WHERE release = 2")
+    harm = {
         "charged twice": found.twice,
         "lost": found.lost,
+        "receipts sent twice": sum(times > 1 for times in service.receipts.values()),
+        "receipts lost": len(set(by_release_2) - set(service.receipts)),
+        "lost updates of the shared row": column("SELECT (SELECT count(*) FROM writes) - total FROM totals")[0],
+    }
+    # Without the start, and the end, when some loops are done.
+    busy = service.charged_at[len(service.charged_at) // 10 : len(service.charged_at) * 8 // 10]
+    takeovers = director.takeovers(quiet=False)
+    figures = {
+        "charged once": found.once,
+        **harm,
         "in doubt": found.in_doubt,
+        "receipts left in doubt by the rollback": len(rolled_back),
         "repeats that a key stopped": service.repeats,
-        "lost updates of the shared row": lost_updates,
         **{f"updates by {job}": column("SELECT job FROM writes").count(job) for job in ("aggregate", "backfill")},
-        "invoices by release 2": column("SELECT count(*) FROM invoices WHERE release = 2")[0],
+        "invoices by release 2": len(by_release_2),
         **director.happened,
-        "takeover after a kill, p50 and p99": " and ".join(f"{takeovers[int(len(takeovers) * share)]:.1f} s" for share in (0.5, 0.99)),
+        "takeover after a kill, p50 and p99": percentiles(takeovers),
+        "takeover amid kills alone, p50 and p99": percentiles(director.takeovers(quiet=True)),
+        "longest takeover": f"{takeovers[-1]:.2f} s" if takeovers else "none",
+        "items a second": f"{len(busy) / (busy[-1] - busy[0]):.0f}" if len(busy) > 1 else "0",
         "time": f"{seconds:.0f} s",
+        "load of the machine": f"{os.getloadavg()[1]:.1f}",
     }
     say("\n".join(f"{name}: {value}" for name, value in figures.items()))
-    return not (found.twice or found.lost or lost_updates or (found.in_doubt and not director.options.no_keys))
+    return not (any(harm.values()) or (found.in_doubt and keys))
+
+
+def start_servers(stack: ExitStack, options: argparse.Namespace, directory: Path) -> NodeGroup | None:
+    """Start what the options do not name, and write its addresses into them."""
+    if options.library != "tenure":
+        install.libraries("job-peers", (options.library,))
+        # The fork server imports the library, and finds it only here.
+        os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+    if options.database is None:
+        (port,) = free_ports(1)
+        options.database = stack.enter_context(running_postgres(None if options.no_fsync else port))
+        if options.connect == ONE_SERVER or options.library == "dbos":
+            # On TCP, so that a worker can be cut off from it.
+            options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
+    if options.library == "redis":
+        options.connect = f"redis://{stack.enter_context(servers.redis(directory))()}"
+    if options.connect:
+        return None
+    group = stack.enter_context(NodeGroup(directory, options=("--durability", "process" if options.no_fsync else "fsync")))
+    options.connect = group.endpoints
+    return group
 
 
 def main() -> int:
@@ -131,23 +194,17 @@ def main() -> int:
     with ExitStack() as stack:
         directory = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         directory.mkdir(parents=True, exist_ok=True)
-        group = None if options.connect else stack.enter_context(NodeGroup(directory))
-        options.connect = group.endpoints if group else options.connect
-        if options.database is None:
-            (port,) = free_ports(1)
-            options.database = stack.enter_context(running_postgres(port))
-            if options.connect == ONE_SERVER:
-                # On TCP, so that a worker can be cut off from it.
-                options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
+        group = start_servers(stack, options, directory)
         database = stack.enter_context(psycopg.connect(options.database, autocommit=True))
         database.execute(SCHEMA)
-        service = stack.enter_context(Payments(not options.no_keys, options.latency, options.seed))
+        service = stack.enter_context(Payments(not options.no_keys, options.latency, options.unanswered, options.seed))
         threading.Thread(target=service.serve_forever, daemon=True).start()
         stack.callback(service.shutdown)
         began = time.monotonic()
         with closing(Director(options, service, database, group, directory / "workers.log")) as director:
-            listed = direct(director)
-        return 0 if judge(director, listed, time.monotonic() - began) else 1
+            doubts = direct(director)
+        kept = judge(director, doubts or [], time.monotonic() - began)
+        return 0 if kept and doubts is not None else 1
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 SCHEMA = """
-CREATE TABLE tenants (id int PRIMARY KEY, submitted bool NOT NULL DEFAULT false);
+CREATE TABLE tenants (id int PRIMARY KEY, submitted bool NOT NULL DEFAULT false, finished bool NOT NULL DEFAULT false);
 CREATE TABLE customers (id int PRIMARY KEY, tenant int NOT NULL, gone bool NOT NULL DEFAULT false);
 CREATE INDEX ON customers (tenant, id);
 CREATE TABLE invoices (charge int PRIMARY KEY, customer int NOT NULL, release int NOT NULL);

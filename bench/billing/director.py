@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import itertools
+import math
+import multiprocessing
 import os
 import random
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +23,8 @@ import psycopg
 
 import tenure
 from bench.billing.service import Payments
-from bench.report import ROOT
+from bench.billing.shop import AT_ONCE, Shop
+from tenure.jobs import RunState
 from tenure.testing import NodeGroup
 
 WORKERS = 3
@@ -33,8 +37,26 @@ LEAVING = (101, 102)
 FAULTS_UNTIL = 0.85
 # A worker counts as working if it has called this recently.
 WORKING_S = 0.3
+TICK_S = 0.1
+# tenure imports these when it connects. The fork server does it once for all workers.
+BACKENDS = ("tenure.cluster.client.backend", "tenure.stores.backend", "tenure.stores.providers.postgresql")
 # Returns False if it must be tried again.
 Event = Callable[[], bool]
+
+
+@dataclass
+class Worker:
+    """``spared_until``: it is frozen or cut off until then. Infinite once it was told to end."""
+
+    serial: int
+    process: BaseProcess
+    spared_until: float = 0.0
+
+    def send(self, number: int) -> None:
+        assert self.process.pid is not None
+        if self.process.exitcode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.process.pid, number)
 
 
 class Director:
@@ -45,72 +67,97 @@ class Director:
     ) -> None:
         self.options, self.service, self.database, self.group, self.log = options, service, database, group, log
         self.happened: Counter[str] = Counter()
-        self.coordinator = tenure.connect(options.connect)
+        self.coordinator = tenure.connect(options.connect) if options.library == "tenure" else None
         self._chance = random.Random(options.seed)
+        self._forks = multiprocessing.get_context("forkserver")
+        self._forks.set_forkserver_preload([f"bench.billing.with_{options.library}", *BACKENDS])
+        self._serials = itertools.count(1)
         self._releases = [1] * WORKERS
-        self._workers = [self._start(1) for _ in range(WORKERS)]
-        # By process: until when it is frozen or cut off. A process that got TERM is left alone for good.
-        self._spared: dict[int, float] = {}
+        self._workers = [self._start(place) for place in range(WORKERS)]
         self._timers: list[tuple[float, Callable[[], object]]] = []
+        self._tenants: set[int] = set()
+        # The ticks in which a fault other than a kill was under way.
+        self._troubled: set[int] = set()
+        self._deploying = False
         self._events = sorted(self._plan(), key=lambda event: event[0])
 
     def _plan(self) -> list[tuple[float, Event]]:
-        options, size = self.options, self.options.items / TENANTS
+        options = self.options
+        tenants, abreast = (WORKERS * AT_ONCE,) * 2 if options.calm else (TENANTS, ABREAST)
         events: list[tuple[float, Event]] = []
-        for tenant in range(TENANTS):
-            ids = range(options.items * tenant // TENANTS + 1, options.items * (tenant + 1) // TENANTS + 1)
-            events.append((max(0, tenant - ABREAST + 1) * size * FAULTS_UNTIL, partial(self._come, tenant, ids)))
-        for number, tenant in enumerate(LEAVING, 1):
+        for tenant in range(tenants):
+            ids = range(options.items * tenant // tenants + 1, options.items * (tenant + 1) // tenants + 1)
+            events.append((max(0, tenant - abreast + 1) * options.items / tenants * FAULTS_UNTIL, partial(self._come, tenant, ids)))
+            self._tenants.add(tenant)
+        for number, tenant in enumerate(() if options.calm else LEAVING, 1):
             ids, at = range(number * options.items + 1, (number + 1) * options.items), number * options.items / 4
             events += [(at, partial(self._come, tenant, ids)), (at, partial(self._leave, tenant))]
-        for place in range(WORKERS):
-            events.append(((0.25 + place / 20) * options.items, partial(self._deploy, place, 2)))
-            events.append(((0.6 + place / 20) * options.items, partial(self._deploy, place, 1)))
-        # Together with the last deployment: without it, nobody may be charged any more.
-        events.append((events[-1][0], self._hand_back))
+            self._tenants.add(tenant)
+        if not options.billing_only:
+            for place in range(WORKERS):
+                events.append(((0.25 + place / 20) * options.items, partial(self._deploy, place, 2)))
+                events.append(((0.6 + place / 20) * options.items, partial(self._deploy, place, 1)))
+            # Together with the last deployment: without it, nobody may be charged any more.
+            events.append((events[-1][0], self._hand_back))
         faults = [self._kill] * options.kills + [self._freeze] * options.freezes + [self._cut_off] * options.cuts
         faults += [self._kill_node] * (options.node_kills if self.group else 0)
         return events + [(self._chance.uniform(0.02, FAULTS_UNTIL) * options.items, fault) for fault in faults]
 
-    def _start(self, release: int) -> subprocess.Popen[bytes]:
-        options = self.options
-        arguments = [options.database, self.service.server_port, release, 0 if options.no_keys else 24 * 3600, options.lease]
-        with self.log.open("a") as log:
-            return subprocess.Popen(
-                [sys.executable, "-m", "bench.billing.worker", *map(str, arguments)],
-                cwd=ROOT, env=os.environ | {"TENURE_CONNECT": options.connect}, stdout=log, stderr=log,
-            )  # fmt: skip
+    def _start(self, place: int) -> Worker:
+        options, serial = self.options, next(self._serials)
+        shop = Shop(
+            options.library, options.connect, options.database, self.service.server_address[1], not options.no_keys, options.lease,
+            options.billing_only, self._releases[place], place, serial,
+        )  # fmt: skip
+        process = self._forks.Process(target=shop.work, args=(str(self.log),))
+        process.start()
+        return Worker(serial, process)
 
     def step(self) -> None:
         """Do what is due, and replace the workers that have ended."""
         now, charged = time.monotonic(), len(self.service.charges)
+        if self._timers or self._deploying:
+            self._troubled.add(int(now / TICK_S))
         for timer in [timer for timer in self._timers if timer[0] <= now]:
             self._timers.remove(timer)
             timer[1]()
         for place, worker in enumerate(self._workers):
-            if worker.poll() is not None:
-                if worker.pid not in self._spared:
-                    raise SystemExit(f"a worker ended by itself with status {worker.returncode}:\n{self.log.read_text()[-3000:]}")
-                self._workers[place] = self._start(self._releases[place])
-        self._events = [(at, event) for at, event in self._events if at > charged or not event()]
+            if (status := worker.process.exitcode) is not None:
+                if worker.spared_until != math.inf:
+                    raise SystemExit(f"a worker ended by itself with status {status}:\n{self.log.read_text()[-3000:]}")
+                if not self.options.no_restart:
+                    self._workers[place] = self._start(place)
+        if self._events and self._events[0][0] <= charged:
+            self._events = [(at, event) for at, event in self._events if at > charged or not event()]
 
-    def listed(self) -> set[int] | None:
-        """The customers in doubt, once nothing else is left to do. Until then None."""
+    def takeovers(self, *, quiet: bool) -> list[float]:
+        """Seconds from a kill until a run goes on, sorted. ``quiet``: only where nothing but kills happened meanwhile."""
+        return sorted(
+            end - start
+            for start, end in self.service.takeovers
+            if not quiet or self._troubled.isdisjoint(range(int(start / TICK_S), int(end / TICK_S) + 1))
+        )
+
+    def doubts(self) -> list[RunState] | None:
+        """The runs in doubt, once nothing else is left to do. Until then None."""
+        if self._timers:
+            return None
+        if self.coordinator is None:
+            return [] if {row[0] for row in self.database.execute("SELECT id FROM tenants WHERE finished")} == self._tenants else None
         jobs = self.coordinator.jobs
         with suppress(tenure.Unavailable):
-            for run in jobs.runs("billing", state="failed"):
-                raise SystemExit(f"\nrun {run.id} has failed: {run.error}")
-            if not self._timers and {run.id for run in jobs.runs("billing", state="done")} >= set(map(str, (*range(TENANTS), *LEAVING))):
+            if {run.id for run in jobs.runs("billing", state="done")} >= set(map(str, self._tenants)):
                 left = list(jobs.runs("billing"))
                 if all(run.state == "in_doubt" for run in left):
-                    return {int(run.id.partition(":")[2]) for run in left}
+                    return left
         return None
 
     def close(self) -> None:
         for worker in self._workers:
-            worker.kill()
-            worker.wait()
-        self.coordinator.close()
+            worker.send(signal.SIGKILL)
+            worker.process.join()
+        if self.coordinator is not None:
+            self.coordinator.close()
 
     def _come(self, tenant: int, ids: range) -> bool:
         self.database.execute("INSERT INTO customers SELECT generate_series(%s::int, %s::int), %s", (ids.start, ids.stop - 1, tenant))
@@ -124,31 +171,33 @@ class Director:
         self.happened["tenants that left"] += 1
         return True
 
-    def _strike(self, fault: str, number: int, spared_s: float) -> subprocess.Popen[bytes] | None:
+    def _strike(self, fault: str, number: int, spared_s: float) -> Worker | None:
         """Send a signal to a worker that is working. None: there is none at present."""
         now, called_at = time.monotonic(), self.service.called_at
-        working = [each for each in self._workers if now - called_at.get(each.pid, 0) < WORKING_S and self._spared.get(each.pid, 0) < now]
+        working = [each for each in self._workers if now - called_at.get(each.serial, 0) < WORKING_S and each.spared_until < now]
         if not working:
             return None
         victim = self._chance.choice(working)
-        victim.send_signal(number)
-        self._spared[victim.pid] = now + spared_s
+        victim.send(number)
+        victim.spared_until = now + spared_s
         self.happened[fault] += 1
         return victim
 
     def _kill(self) -> bool:
-        if victim := self._strike("kills", signal.SIGKILL, float("inf")):
-            self.service.killed_at[victim.pid] = time.monotonic()
+        if victim := self._strike("kills", signal.SIGKILL, math.inf):
+            self.service.killed_at[victim.serial] = time.monotonic()
         return victim is not None
 
     def _freeze(self) -> bool:
-        seconds = self.options.lease * self._chance.uniform(1.2, 2)
-        if victim := self._strike("freezes", signal.SIGSTOP, seconds):
-            self._timers.append((time.monotonic() + seconds, partial(victim.send_signal, signal.SIGCONT)))
+        if victim := self._strike("freezes", signal.SIGSTOP, self.options.lease * self._chance.uniform(1.2, 2)):
+            self._timers.append((victim.spared_until, partial(victim.send, signal.SIGCONT)))
         return victim is not None
 
     def _cut_off(self) -> bool:
-        return self._strike("cut-offs", signal.SIGUSR1, 2 * self.options.lease) is not None
+        if victim := self._strike("cut-offs", signal.SIGUSR1, 2 * self.options.lease):
+            # It ends by itself. The timer says that it is under way.
+            self._timers.append((victim.spared_until, lambda: None))
+        return victim is not None
 
     def _kill_node(self) -> bool:
         assert self.group is not None
@@ -162,17 +211,17 @@ class Director:
 
     def _deploy(self, place: int, release: int) -> bool:
         self._releases[place] = release
-        self._workers[place].terminate()
-        self._spared[self._workers[place].pid] = float("inf")
+        self._deploying = set(self._releases) != {2}
+        self._workers[place].send(signal.SIGTERM)
+        self._workers[place].spared_until = math.inf
         self.happened["deployments"] += 1
         return True
 
     def _hand_back(self) -> bool:
         """What an operator does after the rollback: give the runs of release 2 to release 1."""
-        if any(self._spared.get(worker.pid) == float("inf") for worker in self._workers):
+        assert self.coordinator is not None
+        if any(worker.spared_until == math.inf for worker in self._workers):
             return False
-        # These runs have waited for the operator, not for a successor.
-        self.service.killed_at.clear()
         jobs = self.coordinator.jobs
         try:
             for run in jobs.runs():
@@ -181,4 +230,5 @@ class Director:
                     self.happened["runs handed back"] += 1
         except (tenure.Unavailable, tenure.Indeterminate, tenure.FencedError):
             return False
+        self._deploying = False
         return True

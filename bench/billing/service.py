@@ -7,68 +7,83 @@ import threading
 import time
 from collections import Counter
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-# This share of the calls is charged, but gets no answer.
-UNANSWERED = 0.003
+from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 
-class Payments(ThreadingHTTPServer):
-    """Answers ``POST /TENANT/CUSTOMER/PID/KEY`` with the number of the charge.
+class Payments(ThreadingTCPServer):
+    """Answers ``POST /EFFECT/TENANT/CUSTOMER/WORKER/KEY`` with the number of the charge or receipt.
+
+    Args:
+        unanswered: this share of the calls has its effect, but gets no answer.
 
     Attributes:
-        charges: how often each customer was charged.
+        charges, receipts: how many each customer got.
+        charged_at: the time of each charge.
         repeats: the calls that a known key has made harmless.
-        last_caller: by tenant, the process that called last.
-        takeovers: seconds from a kill to the next call for a tenant of the killed process. Other faults in between count too.
+        last_caller: by tenant, the worker that called last.
+        takeovers: the time of a kill, and of the next call for a tenant of the killed worker.
     """
 
     request_queue_size = 128
+    daemon_threads = True
 
-    def __init__(self, knows_keys: bool, latency_s: float, seed: int) -> None:
+    def __init__(self, knows_keys: bool, latency_s: float, unanswered: float, seed: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.latency_s, self.chance = latency_s, random.Random(seed)
+        self.latency_s, self.unanswered, self.chance = latency_s, unanswered, random.Random(seed)
         self.charges: Counter[int] = Counter()
+        self.receipts: Counter[int] = Counter()
+        self.charged_at: list[float] = []
         self.repeats = 0
         self.last_caller: dict[int, int] = {}
         self.called_at: dict[int, float] = {}
         self.killed_at: dict[int, float] = {}
-        self.takeovers: list[float] = []
+        self.takeovers: list[tuple[float, float]] = []
         self._knows_keys = knows_keys
         self._keys: dict[str, int] = {}
         self._number = 0
         self._lock = threading.Lock()
 
-    def charge(self, tenant: int, customer: int, pid: int, key: str) -> int:
+    def book(self, effect: str, tenant: int, customer: int, worker: int, key: str) -> int:
         with self._lock:
-            before, now = self.last_caller.get(tenant, pid), time.monotonic()
-            if before != pid and (killed_at := self.killed_at.get(before)):
-                self.takeovers.append(now - killed_at)
-            self.last_caller[tenant], self.called_at[pid] = pid, now
+            before, now = self.last_caller.get(tenant, worker), time.monotonic()
+            if before != worker and (killed_at := self.killed_at.get(before)):
+                self.takeovers.append((killed_at, now))
+            self.last_caller[tenant], self.called_at[worker] = worker, now
             if self._knows_keys and key in self._keys:
                 self.repeats += 1
-            else:
+                return self._keys[key]
+            if effect == "charge":
                 self.charges[customer] += 1
-                self._number += 1
-                self._keys[key] = self._number
-            return self._keys[key]
+                self.charged_at.append(now)
+            else:
+                self.receipts[customer] += 1
+            self._number += 1
+            self._keys[key] = self._number
+            return self._number
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _Handler(StreamRequestHandler):
+    """HTTP/1.1 for requests without a body. ``http.server`` would cost more than the libraries that are measured."""
+
     server: Payments
 
     def handle(self) -> None:
         # Callers are killed.
         with suppress(ConnectionError):
-            super().handle()
+            for line in self.rfile:
+                if line.startswith(b"POST ") and not self._answer(line.split()[1].decode()):
+                    return
 
-    def do_POST(self) -> None:
-        _, tenant, customer, pid, key = self.path.split("/")
-        time.sleep(self.server.latency_s / 2)
-        answer = str(self.server.charge(int(tenant), int(customer), int(pid), key)).encode()
-        time.sleep(self.server.latency_s / 2)
-        if self.server.chance.random() >= UNANSWERED:
-            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(answer), answer))
+    def _answer(self, path: str) -> bool:
+        _, effect, tenant, customer, worker, key = path.split("/")
+        self._travel()
+        answer = b"%d" % self.server.book(effect, int(tenant), int(customer), int(worker), key)
+        self._travel()
+        if self.server.chance.random() < self.server.unanswered:
+            return False
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(answer), answer))
+        return True
 
-    def log_message(self, format: str, *args: object) -> None:
-        """Keep the progress bar clean."""
+    def _travel(self) -> None:
+        if self.server.latency_s:
+            time.sleep(self.server.latency_s / 2)

@@ -15,7 +15,6 @@ from pathlib import Path
 from bench.report import ROOT
 
 HOME = ROOT / "build" / "peers"
-LIBRARIES = HOME / "python"
 # The release whose packages have a current etcd and ZooKeeper. Both run on other releases, too.
 RELEASE = "trixie"
 ZOOKEEPER = ("libzookeeper-java", "libslf4j-java", "libdropwizard-metrics-java", "libsnappy-java", "libcommons-io-java", "libnetty-java")
@@ -37,16 +36,17 @@ def run(command: Sequence[str], hint: str, cwd: Path | None = None) -> str:
         raise CannotInstall(f"{' '.join(command[:4])} … failed; {hint}\n{error.stderr.strip()}") from None
 
 
-def libraries() -> None:
-    """Make the Python clients and matplotlib importable. Those that your environment has come first."""
-    if str(LIBRARIES) not in sys.path:
-        sys.path.append(str(LIBRARIES))
-    if all(importlib.util.find_spec(name) for name in CLIENTS):
+def libraries(group: str = "peers", modules: Sequence[str] = CLIENTS) -> None:
+    """Make the ``modules`` of a dependency group importable. Those that your environment has come first."""
+    target = str(HOME / group)
+    if target not in sys.path:
+        sys.path.append(target)
+    if all(importlib.util.find_spec(name) for name in modules):
         return
     # Not ``--group``, which needs pip 25.1. Not ``tomllib``, which needs Python 3.11.
-    (line,) = re.findall(r"^peers = (.*)$", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
+    (line,) = re.findall(rf"^{group} = (.*)$", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     wanted = json.loads(line)
-    run([sys.executable, "-m", "pip", "install", "--quiet", "--target", str(LIBRARIES), *wanted], f"or install {shlex.join(wanted)}")
+    run([sys.executable, "-m", "pip", "install", "--quiet", "--target", target, *wanted], f"or install {shlex.join(wanted)}")
     importlib.invalidate_caches()
 
 

@@ -1,0 +1,81 @@
+"""What the application has besides its job library: its settings, its database and its payment service."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import signal
+import threading
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from typing import Any
+
+import psycopg
+
+from bench.billing.cut_off import Network
+
+# Loops that one worker runs at once.
+AT_ONCE = 4
+# Seconds between two looks for work.
+POLL_S = 0.2
+_mine = threading.local()
+
+
+@dataclass(frozen=True)
+class Shop:
+    """One worker's view of the application.
+
+    Attributes:
+        library: ``bench.billing.with_LIBRARY`` has the worker's code.
+        connect: the address of the library's server.
+        port: of the payment service.
+        place: the same for a worker and all that replace it.
+        serial: different for each process.
+        billing_only: leave out the two jobs that write the same row.
+    """
+
+    library: str
+    connect: str
+    database: str
+    port: int
+    keys: bool
+    lease: int
+    billing_only: bool
+    release: int
+    place: int
+    serial: int
+
+    def work(self, log: str) -> None:
+        """Be a worker, until TERM. SIGUSR1 cuts it off for two lease times."""
+        with open(log, "a") as file:
+            os.dup2(file.fileno(), 1)
+            os.dup2(file.fileno(), 2)
+        logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {self.serial} %(message)s")
+        network = Network(spared=self.port)
+        signal.signal(signal.SIGUSR1, lambda number, frame: network.cut(2 * self.lease))
+        importlib.import_module(f"bench.billing.with_{self.library}").work(self)
+
+    def sql(self, statement: str, *values: object) -> list[Any]:
+        """Each statement is a transaction, so a frozen worker holds no row locks. Returns the first column."""
+        if not hasattr(_mine, "database") or _mine.database.closed:
+            _mine.database = psycopg.connect(self.database, autocommit=True)
+        cursor = _mine.database.execute(statement, values)
+        return [row[0] for row in cursor] if cursor.description else []
+
+    def customers(self, tenant: int, after: int | None) -> list[int]:
+        return self.sql("SELECT id FROM customers WHERE tenant = %s AND id > %s AND NOT gone ORDER BY id LIMIT 50", tenant, after or 0)
+
+    def post(self, effect: str, tenant: int, customer: int, key: str) -> int:
+        """Ask the service for a ``charge`` or a ``receipt``, and return its number."""
+        if not hasattr(_mine, "service"):
+            _mine.service = HTTPConnection("127.0.0.1", self.port, timeout=30)
+        try:
+            _mine.service.request("POST", f"/{effect}/{tenant}/{customer}/{self.serial}/{key}")
+            return int(_mine.service.getresponse().read())
+        except OSError:
+            _mine.service.close()
+            raise
+
+    def invoice(self, charge: int, customer: int) -> None:
+        self.sql("INSERT INTO invoices VALUES (%s, %s, %s) ON CONFLICT DO NOTHING", charge, customer, self.release)

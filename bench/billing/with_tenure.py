@@ -1,0 +1,44 @@
+"""The application, as a user of tenure writes it. Release 2 has a further step: it sends a receipt."""
+
+from __future__ import annotations
+
+import time
+
+import tenure
+from bench.billing.shop import AT_ONCE, POLL_S, Shop
+from tenure.jobs import Run
+
+
+def work(shop: Shop) -> None:
+    coordinator = tenure.connect(shop.connect, wait=False)
+    options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=POLL_S, backoff=(0.1, 1))
+    key_lasts = 24 * 3600 if shop.keys else 0
+
+    @tenure.job(coordinator, "billing", each=lambda run, after: shop.customers(run.args[0], after), version=shop.release, options=options)
+    def bill(run: Run, customer: int) -> None:
+        (tenant,) = run.args
+        charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_lasts=key_lasts)
+        if shop.release == 2:
+            run.step("receipt", lambda key: shop.post("receipt", tenant, customer, key), key_lasts=key_lasts)
+        shop.invoice(charge, customer)
+
+    @tenure.job(coordinator, "new-tenants", every=1, catch_up="latest", version=shop.release, options=options)
+    def find_tenants(run: Run) -> None:
+        for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
+            bill.submit(str(tenant), tenant)
+            shop.sql("UPDATE tenants SET submitted = true WHERE id = %s", tenant)
+
+    def writer(name: str) -> object:
+        declare = tenure.job(coordinator, name, every=1, catch_up="latest", resources=["totals"], version=shop.release, options=options)
+        return declare(lambda run: add_one(shop, name))
+
+    tenure.serve(coordinator, bill, find_tenants, *map(writer, () if shop.billing_only else ("aggregate", "backfill")))
+
+
+def add_one(shop: Shop, job: str) -> None:
+    """Read, think, write. If two of these overlap and both write, the total ends below the number of writes."""
+    token = tenure.assert_leader("totals").token
+    for total in shop.sql("UPDATE totals SET token = %s WHERE token <= %s RETURNING total", token, token):
+        time.sleep(0.1)
+        write = "UPDATE totals SET total = %s WHERE token <= %s RETURNING total"
+        shop.sql(f"WITH written AS ({write}) INSERT INTO writes SELECT %s FROM written", total + 1, token, job)
