@@ -65,7 +65,7 @@ def parse() -> argparse.Namespace:
     add("--no-restart", action="store_true", help="a killed worker never returns; needs --billing-only")
     add("--billing-only", action="store_true", help="one release, and no jobs on the shared row")
     add("--calm", action="store_true", help="measure speed: --billing-only without faults or latency, and all tenants at once")
-    add("--library", choices=("tenure", "redis", "dbos"), default="tenure", help="the other two imply --billing-only")
+    add("--system", choices=("tenure", "redis", "dbos"), default="tenure", help="the other two imply --billing-only")
     add("--patience", type=int, default=60, metavar="S", help="give up when nobody was charged for so long (default 60)")
     add("--no-fsync", action="store_true", help="the new nodes and their database do not wait for the disk")
     add("--seed", type=int, default=1, help="of the faults' moments and victims (default 1)")
@@ -75,13 +75,13 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if options.calm:
         vars(options).update(kills=0, freezes=0, cuts=0, node_kills=0, latency=0, unanswered=0)
-    options.billing_only |= options.calm or options.library != "tenure"
+    options.billing_only |= options.calm or options.system != "tenure"
     if options.no_restart and not (options.billing_only and options.kills < WORKERS):
         parser.error(f"--no-restart needs --billing-only, and fewer than {WORKERS} kills")
-    if options.library != "tenure" and (options.connect or options.database):
-        parser.error("--library starts its own servers: leave out --connect and --database")
-    if options.no_fsync and (options.connect or options.library != "tenure"):
-        parser.error("--no-fsync is for new nodes: leave out --connect and --library")
+    if options.system != "tenure" and (options.connect or options.database):
+        parser.error("--system starts its own servers: leave out --connect and --database")
+    if options.no_fsync and (options.connect or options.system != "tenure"):
+        parser.error("--no-fsync is for new nodes: leave out --connect and --system")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):
         if getattr(options, name) is None:
             setattr(options, name, 1 + options.kills // kills_for_one)
@@ -169,17 +169,17 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
 
 def start_servers(stack: ExitStack, options: argparse.Namespace, directory: Path) -> NodeGroup | None:
     """Start what the options do not name, and write its addresses into them."""
-    if options.library != "tenure":
-        install.libraries("job-peers", (options.library,))
+    if options.system != "tenure":
+        install.libraries("job-peers", (options.system,))
         # The fork server imports the library, and finds it only here.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
     if options.database is None:
         (port,) = free_ports(1)
         options.database = stack.enter_context(running_postgres(None if options.no_fsync else port))
-        if options.connect == ONE_SERVER or options.library == "dbos":
+        if options.connect == ONE_SERVER or options.system == "dbos":
             # On TCP, so that a worker can be cut off from it.
             options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
-    if options.library == "redis":
+    if options.system == "redis":
         options.connect = f"redis://{stack.enter_context(servers.redis(directory))()}"
     if options.connect:
         return None

@@ -13,8 +13,8 @@ from bench.report import ROOT, say, surroundings
 ROWS = {
     "tenure, three nodes": [],
     "tenure on PostgreSQL": ["--connect=postgresql"],
-    "redis-py `Lock`": ["--library=redis"],
-    "DBOS": ["--library=dbos"],
+    "redis-py `Lock`": ["--system=redis"],
+    "DBOS": ["--system=dbos"],
 }
 FAULTS_HEAD = (
     "twice, with keys", "twice, without", "in doubt, without", "lost", "goes on after a kill, p50 and p99", "if the worker never returns",

@@ -67,10 +67,10 @@ class Director:
     ) -> None:
         self.options, self.service, self.database, self.group, self.log = options, service, database, group, log
         self.happened: Counter[str] = Counter()
-        self.coordinator = tenure.connect(options.connect) if options.library == "tenure" else None
+        self.coordinator = tenure.connect(options.connect) if options.system == "tenure" else None
         self._chance = random.Random(options.seed)
         self._forks = multiprocessing.get_context("forkserver")
-        self._forks.set_forkserver_preload([f"bench.billing.with_{options.library}", *BACKENDS])
+        self._forks.set_forkserver_preload([f"bench.billing.with_{options.system}", *BACKENDS])
         self._serials = itertools.count(1)
         self._releases = [1] * WORKERS
         self._workers = [self._start(place) for place in range(WORKERS)]
@@ -106,7 +106,7 @@ class Director:
     def _start(self, place: int) -> Worker:
         options, serial = self.options, next(self._serials)
         shop = Shop(
-            options.library, options.connect, options.database, self.service.server_address[1], not options.no_keys, options.lease,
+            options.system, options.connect, options.database, self.service.server_address[1], not options.no_keys, options.lease,
             options.billing_only, self._releases[place], place, serial,
         )  # fmt: skip
         process = self._forks.Process(target=shop.work, args=(str(self.log),))

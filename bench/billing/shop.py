@@ -27,7 +27,7 @@ class Shop:
     """One worker's view of the application.
 
     Attributes:
-        library: ``bench.billing.with_LIBRARY`` has the worker's code.
+        system: ``bench.billing.with_SYSTEM`` has the worker's code.
         connect: the address of the library's server.
         port: of the payment service.
         place: the same for a worker and all that replace it.
@@ -35,7 +35,7 @@ class Shop:
         billing_only: leave out the two jobs that write the same row.
     """
 
-    library: str
+    system: str
     connect: str
     database: str
     port: int
@@ -54,7 +54,7 @@ class Shop:
         logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {self.serial} %(message)s")
         network = Network(spared=self.port)
         signal.signal(signal.SIGUSR1, lambda number, frame: network.cut(2 * self.lease))
-        importlib.import_module(f"bench.billing.with_{self.library}").work(self)
+        importlib.import_module(f"bench.billing.with_{self.system}").work(self)
 
     def sql(self, statement: str, *values: object) -> list[Any]:
         """Each statement is a transaction, so a frozen worker holds no row locks. Returns the first column."""
