@@ -60,6 +60,7 @@ def parse() -> argparse.Namespace:
     add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service charges at every call")
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
+    add("--poll", type=float, default=1, metavar="S", help="seconds between looks for work (default 1, as in tenure and DBOS)")
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
     add("--unanswered", type=float, default=0.003, metavar="SHARE", help="of the calls, which get no answer (default 0.003)")
     add("--no-restart", action="store_true", help="a killed worker never returns; needs --billing-only")

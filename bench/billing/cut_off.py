@@ -29,9 +29,10 @@ class Network:
     def __init__(self, spared: int) -> None:
         self._spared = spared
         self._until = 0.0
-        sys.addaudithook(self._refuse)
 
     def cut(self, seconds: float) -> None:
+        if not self._until:
+            sys.addaudithook(self._refuse)
         self._until = time.monotonic() + seconds
         threading.Thread(target=self._keep_cut, daemon=True).start()
 

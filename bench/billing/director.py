@@ -107,7 +107,7 @@ class Director:
         options, serial = self.options, next(self._serials)
         shop = Shop(
             options.system, options.connect, options.database, self.service.server_address[1], not options.no_keys, options.lease,
-            options.billing_only, self._releases[place], place, serial,
+            options.poll, options.billing_only, self._releases[place], place, serial,
         )  # fmt: skip
         process = self._forks.Process(target=shop.work, args=(str(self.log),))
         process.start()

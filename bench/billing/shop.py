@@ -17,8 +17,6 @@ from bench.billing.cut_off import Network
 
 # Loops that one worker runs at once.
 AT_ONCE = 4
-# Seconds between two looks for work.
-POLL_S = 0.2
 _mine = threading.local()
 
 
@@ -41,6 +39,7 @@ class Shop:
     port: int
     keys: bool
     lease: int
+    poll: float
     billing_only: bool
     release: int
     place: int

@@ -9,7 +9,7 @@ import time
 
 from dbos import DBOS, SetWorkflowID
 
-from bench.billing.shop import AT_ONCE, POLL_S, Shop
+from bench.billing.shop import AT_ONCE, Shop
 
 
 def work(shop: Shop) -> None:
@@ -30,7 +30,7 @@ def work(shop: Shop) -> None:
 
     workflow = DBOS.workflow()(bill)
     DBOS.launch()
-    queue = DBOS.register_queue("tenants", worker_concurrency=AT_ONCE, polling_interval_sec=POLL_S)
+    queue = DBOS.register_queue("tenants", worker_concurrency=AT_ONCE, polling_interval_sec=shop.poll)
     while True:
         for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
             with SetWorkflowID(f"tenant-{tenant}"):

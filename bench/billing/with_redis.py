@@ -11,8 +11,10 @@ import time
 
 import redis
 
-from bench.billing.shop import AT_ONCE, POLL_S, Shop
+from bench.billing.shop import AT_ONCE, Shop
 
+# As often as a blocking ``Lock`` asks by default.
+SLEEP_S = 0.1
 CURSOR = "SELECT max(customer) FROM invoices JOIN customers ON id = customer WHERE tenant = %s"
 
 
@@ -41,7 +43,7 @@ def work(shop: Shop) -> None:
                     bill(tenant)
                 except (redis.RedisError, OSError) as error:
                     logging.getLogger(__name__).warning("tenant %d: %r", tenant, error)
-            time.sleep(POLL_S)
+            time.sleep(SLEEP_S)
 
     for _ in range(AT_ONCE - 1):
         threading.Thread(target=loop, daemon=True).start()

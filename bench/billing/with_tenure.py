@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 
 import tenure
-from bench.billing.shop import AT_ONCE, POLL_S, Shop
+from bench.billing.shop import AT_ONCE, Shop
 from tenure.jobs import Run
 
 
 def work(shop: Shop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
-    options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=POLL_S, backoff=(0.1, 1))
+    options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=shop.poll, backoff=(0.1, 1))
     key_lasts = 24 * 3600 if shop.keys else 0
 
     @tenure.job(coordinator, "billing", each=lambda run, after: shop.customers(run.args[0], after), version=shop.release, options=options)
@@ -29,7 +29,8 @@ def work(shop: Shop) -> None:
             shop.sql("UPDATE tenants SET submitted = true WHERE id = %s", tenant)
 
     def writer(name: str) -> object:
-        declare = tenure.job(coordinator, name, every=1, catch_up="latest", resources=["totals"], version=shop.release, options=options)
+        every = 5 * shop.poll
+        declare = tenure.job(coordinator, name, every=every, catch_up="latest", resources=["totals"], version=shop.release, options=options)
         return declare(lambda run: add_one(shop, name))
 
     tenure.serve(coordinator, bill, find_tenants, *map(writer, () if shop.billing_only else ("aggregate", "backfill")))

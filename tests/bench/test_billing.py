@@ -35,7 +35,7 @@ def test_each_outcome_is_counted(charges: dict[int, int], invoiced: set[int], li
 def test_nobody_is_charged_twice_or_lost_under_all_faults(service: list[str]) -> None:
     pytest.importorskip("psycopg")
     find_programs()
-    command = [sys.executable, "-m", "bench.billing", "--items=200", "--kills=2", "--lease=1", "--no-fsync", *service]
+    command = [sys.executable, "-m", "bench.billing", "--items=200", "--kills=2", "--lease=1", "--poll=0.2", "--no-fsync", *service]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     figures = dict(line.split(": ") for line in done.stdout.splitlines())
