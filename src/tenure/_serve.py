@@ -34,8 +34,8 @@ def serve(*things: object) -> None:
             have started already is only closed. So is a coordinator or an elector: put it first, and it closes last.
 
     Raises:
-        UsageError: this is not the main thread, or a thing is of another kind, needs ``tenure.aio.serve``, or was started before
-            a fork. Nothing was started.
+        UsageError: this is not the main thread, or a thing is of another kind, needs ``tenure.aio.serve``, is closed, or was started
+            before a fork. Nothing was started.
     """
     steps = [_Steps(thing) for thing in things]
     for each in steps:
@@ -89,6 +89,8 @@ class _Steps:
             raise UsageError("serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first')
         if getattr(thing, "_started_in", None) not in (None, this_process()):
             raise UsageError(f"this {type(thing).__name__} runs in the parent of this process", "start it after the fork, not before")
+        if getattr(thing, "closed", False) is True:
+            raise UsageError(f"this {type(thing).__name__} or its coordinator is closed", "call serve before you close it")
         self.awaited = inspect.iscoroutinefunction(close)
 
     def start(self) -> object:

@@ -74,6 +74,14 @@ def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.
     old = tenure.job(tenure_coordinator, "cli-rollback")(print)
     old.run("a")
     jobs("list cli-rollback", 1)
-    assert jobs("retry cli-rollback a --version 1 --json")["version"] == 1
+    assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"]}
     jobs("list cli-rollback")
     assert jobs("pause cli-rollback --below 2").startswith("cli-rollback is paused below version 2\n")
+
+
+def test_all_failed_runs_are_retried_at_once(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), options=tenure.JobOptions(tries=1))(lambda run, item: 1 / 0)
+    job.run("night")
+    assert "either their ids or --failed" in jobs("retry cli-failed", 2)
+    assert jobs("retry cli-failed --failed") == "night:1 goes on\nnight:2 goes on\n"
+    assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]

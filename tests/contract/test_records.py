@@ -100,7 +100,7 @@ def test_a_write_that_expects_another_version_changes_nothing(ways: Coordinators
         form.record(ways.other, "put", name, b"4", expected_version=first.version)
 
 
-def test_creating_a_record_that_a_holder_has_written_is_a_version_conflict(ways: Coordinators, form: Form, name: str) -> None:
+def test_conditional_write_that_loses_to_a_holder_is_a_version_conflict(ways: Coordinators, form: Form, name: str) -> None:
     lease, stranger = form.acquire(ways.one, name), form.acquire(ways.other, f"{name}/other")
     first = form.record(ways.one, "put", name, b"first", lease=lease)
     for writer in (None, stranger):
@@ -108,11 +108,17 @@ def test_creating_a_record_that_a_holder_has_written_is_a_version_conflict(ways:
             form.record(ways.other, "put", name, b"second", lease=writer, expected_version=0)
     with pytest.raises(FencedError):
         form.record(ways.other, "put", name, b"second", expected_version=first.version)
+    newer = form.record(ways.one, "put", name, b"newer", lease=lease)
+    for verb, *value in (("put", b"second"), ("delete",)):
+        with pytest.raises(VersionConflictError, match=f"version {first.version} was expected"):
+            form.record(ways.other, verb, name, *value, expected_version=first.version)
     form.on(lease, "release")
+    with pytest.raises(FencedError):
+        form.record(ways.one, "put", name, b"late", lease=lease, expected_version=first.version)
     form.on(stranger, "release")
     with pytest.raises(FencedError):
         form.record(ways.one, "put", name, b"late", lease=lease, expected_version=0)
-    assert form.record(ways.other, "get", name) == first
+    assert form.record(ways.other, "get", name) == newer
 
 
 @pytest.mark.shows("I10")

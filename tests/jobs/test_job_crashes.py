@@ -117,16 +117,19 @@ def submitted(backend: Callable[[], tenure.Coordinator], faults: Faults, count: 
 
 
 @pytest.mark.parametrize(("backend", "kind"), [(tenure.local, "neither"), *((plain, kind) for kind in KINDS)])
+@pytest.mark.shows("K1")
 def test_crash_anywhere_in_a_loop_charges_everybody_once(faults: Faults, backend: Any, kind: str) -> None:
     assert submitted(backend, faults, 1, kind, [1, 2, 3]) > 50
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.shows("K1")
 def test_lost_reply_anywhere_in_a_loop_charges_everybody_once(faults: Faults, kind: str) -> None:
     faults.error = lambda: tenure.Indeterminate("no reply")
     assert submitted(plain, faults, 1, kind, [1, 2, 3]) > 50
 
 
+@pytest.mark.shows("K1")
 def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> None:
     assert submitted(plain, faults, 2, "neither", [1]) > 150
 

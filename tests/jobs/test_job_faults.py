@@ -60,6 +60,7 @@ class Charges(Service):
 # Freezes.
 
 
+@pytest.mark.shows("K2")
 def test_frozen_sender_settles_the_doubt_that_a_lookup_could_not(tenure_fake: FakeCoordinator) -> None:
     charges, seen = Charges(), []
     successor = stepping(tenure_fake, charges, lookup=charges.by_key.get)
@@ -69,6 +70,7 @@ def test_frozen_sender_settles_the_doubt_that_a_lookup_could_not(tenure_fake: Fa
     assert (charges.effects, tenure_fake.jobs.twice()) == ({"ada": 1}, [])
 
 
+@pytest.mark.shows("K2")
 def test_sender_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     successor = JobDriver(stepping(tenure_fake, charges, lookup=charges.by_key.get, repeat_after=60))
@@ -112,6 +114,7 @@ def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(tenure_fake: FakeC
 
 
 @pytest.mark.parametrize(("outage", "state"), [(89, "done"), (91, "in_doubt")])
+@pytest.mark.shows("K3")
 def test_call_is_repeated_only_while_its_key_lasts(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
     charges = Charges(knows_keys=True)
     crash(stepping(tenure_fake, charges.and_dies, key_lasts=100))
@@ -120,6 +123,7 @@ def test_call_is_repeated_only_while_its_key_lasts(tenure_fake: FakeCoordinator,
     assert stepping(tenure_fake, charges, key_lasts=DAY).run("a").state == state
 
 
+@pytest.mark.shows("K3")
 def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fake: FakeCoordinator) -> None:
     calls: list[float] = []
 
@@ -138,6 +142,7 @@ def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fa
 
 
 @pytest.mark.parametrize("repeated", [True, False])
+@pytest.mark.shows("K3")
 def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenure_fake: FakeCoordinator, repeated: bool) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges, key_lasts=100)
@@ -169,6 +174,7 @@ def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record
     assert job.run("a").state == "done"
 
 
+@pytest.mark.shows("K12")
 def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenure.Coordinator) -> None:
     keys: list[str] = []
 
@@ -187,6 +193,7 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
 # Items.
 
 
+@pytest.mark.shows("K4")
 def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator) -> None:
     done: list[int] = []
     job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), options=replace(QUICK, tries=3))(
@@ -198,6 +205,7 @@ def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator
     assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
 
 
+@pytest.mark.shows("K7")
 def test_begun_item_is_finished_although_it_has_left_the_list(tenure_fake: FakeCoordinator) -> None:
     tenants, mailed = [1, 2, 3], []
 
@@ -224,6 +232,7 @@ def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordin
 # Submitting twice.
 
 
+@pytest.mark.shows("K5")
 def test_submit_of_a_running_id_changes_nothing(coordinator: tenure.Coordinator) -> None:
     answers: list[object] = []
     job: Job = tenure.job(coordinator, "job")(lambda run, *args: answers.extend([job.submit("a", 2), job.run("a").state, args]))
@@ -231,6 +240,7 @@ def test_submit_of_a_running_id_changes_nothing(coordinator: tenure.Coordinator)
     assert answers == [False, "running", (1,)]
 
 
+@pytest.mark.shows("K6")
 def test_submit_while_the_same_id_finishes_does_not_run_it_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     charges = Charges()
     job = stepping(coordinator, charges)
@@ -240,6 +250,7 @@ def test_submit_while_the_same_id_finishes_does_not_run_it_again(coordinator: te
     assert (charges.effects, states(coordinator)) == ({"ada": 1}, {})
 
 
+@pytest.mark.shows("K6")
 def test_one_of_two_callers_at_once_submits(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     job, answers = stepping(coordinator, str), []
     before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: answers.append(job.submit("a")))
@@ -250,6 +261,7 @@ def test_one_of_two_callers_at_once_submits(coordinator: tenure.Coordinator, mon
 # Other versions.
 
 
+@pytest.mark.shows("K8")
 def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenure.Coordinator) -> None:
     charges = Charges()
     crash(tenure.job(coordinator, "job")(lambda run: kill(run.step("charge", charges))))
@@ -259,12 +271,14 @@ def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenur
 
 
 @pytest.mark.parametrize("instead", [lambda run: None, lambda run: run.step("pay", kill)])
+@pytest.mark.shows("K9")
 def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(coordinator: tenure.Coordinator, instead: Any) -> None:
     crash(stepping(coordinator, kill, key_lasts=DAY))
     tenure.job(coordinator, "job")(instead).run("a")
     assert doubt_of(coordinator).step == "charge"
 
 
+@pytest.mark.shows("K10")
 def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.Coordinator) -> None:
     charges = Charges()
     old = stepping(coordinator, charges)
@@ -276,6 +290,7 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
+@pytest.mark.shows("K10")
 def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: tenure.Coordinator) -> None:
     old, new = stepping(coordinator, str), stepping(coordinator, str, version=2)
     old.submit("a")
@@ -288,6 +303,7 @@ def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: 
 # Answers.
 
 
+@pytest.mark.shows("K11")
 def test_first_answer_stands_and_an_overruled_sender_lists_itself(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
@@ -313,6 +329,7 @@ def test_sender_that_answers_first_stops_a_person_and_a_repeat(tenure_fake: Fake
     assert (successor.run("a").state, charges.effects) == ("done", {"ada": 1})
 
 
+@pytest.mark.shows("K11")
 def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     crash(stepping(tenure_fake, kill))
     put = Records.put
@@ -326,6 +343,7 @@ def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(tenure_fake
     assert stepping(tenure_fake, kill, lookup=lambda key: None, repeat_after=0).run("a").state == "done"
 
 
+@pytest.mark.shows("K11")
 def test_stale_answer_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
     """On a backend where each name counts its own tokens, an item's own run meets the tokens of its loop again."""
     job = tenure.job(coordinator, "job", each=pages([1]), options=QUICK)(lambda run, item: run.step("charge", lambda key: 1 / 0))
@@ -431,6 +449,7 @@ async def _never(key: str) -> None:
         (lambda run: (run.step(name, kill) for name in "a"), "generator"),
     ],
 )
+@pytest.mark.shows("K9")
 def test_mistake_in_the_function_fails_the_run_at_once(tenure_local: tenure.Coordinator, function: Any, error: str) -> None:
     state = tenure.job(tenure_local, "job")(function).run("a")
     assert (state.state, error in str(state.error)) == ("failed", True)

@@ -18,8 +18,8 @@ from tenure.jobs import Run
 from tenure.testing import FakeCoordinator
 from tests.cli.support_cli import environ
 from tests.jobs.support_jobs import QUICK, Service, pages, states, stepping
+from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
 
 
 class Workers:
@@ -49,37 +49,53 @@ class Workers:
 
 
 @pytest.fixture
-def workers(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Workers]:
-    yield (made := Workers(tenure_group.endpoints, tmp_path))
+def place(request: pytest.FixtureRequest) -> Iterator[str]:
+    """Where the leases are kept: in a raft group, unless the test names a store's server."""
+    if (server := getattr(request, "param", None)) is None:
+        yield request.getfixturevalue("tenure_group").endpoints
+    else:
+        with server().running() as running:
+            yield f"{running.url}?grace=0"
+
+
+@pytest.fixture
+def operator(place: str) -> Iterator[tenure.Coordinator]:
+    with tenure.connect(place) as opened:
+        yield opened
+
+
+@pytest.fixture
+def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
+    yield (made := Workers(place, tmp_path))
     for process in made.running:
         process.kill()
         process.wait()
 
 
-@pytest.mark.timeout(120)
-def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(
-    tenure_coordinator: tenure.Coordinator, workers: Workers
-) -> None:
-    jobs, name = tenure_coordinator.jobs, workers.directory.name
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True)
+@pytest.mark.shows("K17")
+def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(operator: tenure.Coordinator, workers: Workers) -> None:
+    jobs, name = operator.jobs, workers.directory.name
     workers.add(0, 1)
     (workers.directory / "tenants" / "a-0001").unlink()
     for _ in range(4):
         workers.start()
-    tenure.job(tenure_coordinator, name)(print).submit("a")
+    tenure.job(operator, name)(print).submit("a")
     for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
         workers.add(*range(turn * 40 + 2, turn * 40 + 42))
-        holder = workers.holder(tenure_coordinator)
+        holder = workers.holder(operator)
         holder.send_signal(number)
         if number == signal.SIGSTOP:
-            eventually(lambda holder=holder: _has_lost(tenure_coordinator, name, holder.pid), 30)  # type: ignore[misc]
+            eventually(lambda holder=holder: _has_lost(operator, name, holder.pid), 30)  # type: ignore[misc]
             holder.send_signal(signal.SIGCONT)
     workers.add("zz")
-    eventually(lambda: set(states(tenure_coordinator, name).values()) <= {"in_doubt"}, 60)
+    eventually(lambda: set(states(operator, name).values()) <= {"in_doubt"}, 60)
     doubts = [run.doubt for run in jobs.runs(name) if run.doubt]
     assert [doubt.step for doubt in doubts] in [["mail"] * count for count in range(4)]
     for doubt in doubts:
         jobs.resolve(name, doubt.id, done=any(line.endswith(doubt.key) for line in workers.lines("mails")), token=doubt.token)
-    eventually(lambda: not states(tenure_coordinator, name), 30)
+    eventually(lambda: not states(operator, name), 30)
     once = Counter(path.name for path in (workers.directory / "tenants").iterdir())
     assert Counter(line.split()[0] for line in workers.lines("mails")) == once
     # The service knows keys: it counts a tenant once for each key.
@@ -92,19 +108,21 @@ def _has_lost(coordinator: tenure.Coordinator, name: str, pid: int) -> bool:
     return leader is not None and not leader.node_id.endswith(f":{pid}")
 
 
-def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(tenure_coordinator: tenure.Coordinator, workers: Workers) -> None:
+@pytest.mark.shows("K16")
+def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(operator: tenure.Coordinator, workers: Workers) -> None:
     name = workers.directory.name
     workers.add(*range(2000))
     workers.start()
-    tenure.job(tenure_coordinator, name)(print).submit("a")
-    holder = workers.holder(tenure_coordinator)
+    tenure.job(operator, name)(print).submit("a")
+    holder = workers.holder(operator)
     holder.terminate()
     assert holder.wait(20) == 0
-    (run,) = tenure_coordinator.jobs.runs(name)
+    (run,) = operator.jobs.runs(name)
     assert (run.state, run.tries) == ("ready", 0)
     assert [workers.lines(kind)[-1].split()[0] for kind in ("charges", "mails")] == [run.after] * 2
 
 
+@pytest.mark.shows("K17")
 def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -> None:
     service, inside, cut_off = Service(), threading.Event(), threading.Event()
 
@@ -132,6 +150,7 @@ def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -
     assert service.effects == {1: 1, 2: 1}
 
 
+@pytest.mark.shows("K15")
 def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(postgres: str, tenure_fake: FakeCoordinator) -> None:
     psycopg = pytest.importorskip("psycopg")
     with psycopg.connect(postgres, autocommit=True) as database:

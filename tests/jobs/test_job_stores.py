@@ -105,3 +105,30 @@ def test_full_records_delay_a_step_and_leave_no_doubt(when: str, monkeypatch: py
         monkeypatch.setattr(job._ledger, "sleep", while_the_sender_waits)
         assert job.run("a").state != "done"
         assert (job.run("a").state, len(calls)) == ("done", 1)
+
+
+@pytest.mark.long
+@pytest.mark.shows("K13")
+@pytest.mark.timeout(120)
+def test_time_whose_run_the_store_has_forgotten_goes_on_the_list() -> None:
+    """The process outlives the store, so it knows that it has submitted the time. That does not mean that the run has finished."""
+    tried: list[str] = []
+
+    def fails(run: Run) -> None:
+        tried.append(run.id)
+        raise OSError
+
+    with Redis().running() as server, tenure.connect(f"{server.url}?grace=0.5", timeout=2) as coordinator:
+        with tenure.job(coordinator, "job", every=1, options=SHORT)(fails):
+            eventually(lambda: tried, 30)
+            server.ask("SAVE")
+            saved = {run.id for run in coordinator.jobs.runs("job")}
+            eventually(lambda: set(tried) - saved, 30)
+            forgotten = min(set(tried) - saved)
+            server.restart()
+            eventually(lambda: coordinator.ready() and _times_in_doubt(coordinator), 30)
+        assert _times_in_doubt(coordinator)[0].split()[3] <= forgotten
+
+
+def _times_in_doubt(coordinator: tenure.Coordinator) -> list[str]:
+    return [run.error for run in coordinator.jobs.runs("job") if run.error and run.error.startswith("the times from")]

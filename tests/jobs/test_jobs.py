@@ -77,18 +77,24 @@ def test_item_with_one_step_takes_three_writes_of_one_small_record(
     assert max(size for _, size in written) < 800
 
 
-def test_memory_of_a_loop_does_not_grow_with_its_items() -> None:
+@pytest.mark.parametrize("items", [1100, pytest.param(1_000_100, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+def test_loop_keeps_one_record_and_constant_memory(items: int) -> None:
     blocks: list[int] = []
+    keys: set[str] = set()
 
     def work(run: Run, item: int) -> None:
         run.step("charge", str)
-        if item % 1000 == 100:
+        if item in (100, items // 2, items):
+            keys.update(key for key, _ in coordinator.records.list("job/"))
             gc.collect()
             blocks.append(sys.getallocatedblocks())
 
     with plain() as coordinator:
-        tenure.job(coordinator, "job", each=lambda run, after: range((after or 0) + 1, 1101)[:100])(work).run("night")
-    assert blocks[1] - blocks[0] < 500
+        job = tenure.job(coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100])(work)
+        done = job.run("night")
+    assert (done.state, done.after) == ("done", items)
+    assert keys == {"job/about/job", "job/bell/job", "job/open/job/night"}
+    assert max(blocks) - blocks[0] < 500
 
 
 def test_error_is_retried_until_the_tries_are_used_up_and_retry_begins_anew(coordinator: tenure.Coordinator) -> None:

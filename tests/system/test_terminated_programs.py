@@ -10,6 +10,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -128,6 +129,27 @@ def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
         """
     with started(JOB, program, arguments=(group.endpoints,)) as process:
         assert process.poll() is None
+
+
+def test_serve_refuses_what_is_closed() -> None:
+    with tenure.local() as coordinator:
+        elector, latch = tenure.LeaderElector(coordinator), tenure.LeaderLatch(coordinator)
+        latch.start("a")
+        started: list[Any] = [
+            tenure.leader_scheduled(elector, "b", every=3600)(print),
+            tenure.job(coordinator, "c")(print),
+            tenure.recipes.Supervisor(coordinator, list, print),
+        ]
+        for thing in started:
+            thing.start()
+        for thing in (latch, *started):
+            thing.close()
+            with pytest.raises(tenure.UsageError, match="is closed"):
+                tenure.serve(thing)
+        without_coordinator = tenure.job(coordinator, "d")(print), tenure.leader_scheduled(elector, "e", every=3600)(print)
+    for thing in without_coordinator:
+        with pytest.raises(tenure.UsageError, match="is closed"):
+            tenure.serve(thing)
 
 
 def test_serve_refuses_what_it_cannot_run(tenure_local: tenure.Coordinator) -> None:

@@ -27,6 +27,8 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "ID": ("id", {"metavar": "ID", "help": "the id of the run"}),
     "[ID]": ("id", {"metavar": "ID", "nargs": "?", "help": "show this run"}),
     "ID...": ("ids", {"metavar": "ID", "nargs": "+", "help": "the ids of the runs"}),
+    "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
+    "--failed": ("--failed", {"action": "store_true", "help": "all failed runs of the job, instead of ids"}),
     "--state": ("--state", {"choices": STATES, "metavar": "STATE", "help": f"list the runs in this state: {', '.join(STATES)}"}),
     "--done": ("--done", {"action": "store_true", "help": "the call has happened"}),
     "--result": ("--result", {"metavar": "JSON", "help": "with --done: what the step returns"}),
@@ -157,6 +159,19 @@ def _resolve(jobs: Jobs, args: argparse.Namespace) -> int:
     return 0
 
 
+def _retry(jobs: Jobs, args: argparse.Namespace) -> int:
+    if bool(args.ids) == args.failed:
+        raise UsageError("it is not clear which runs to retry", "give either their ids or --failed")
+    # All are looked at first, so that a wrong id changes nothing.
+    runs = [jobs.run(args.job, id) for id in args.ids] or [run for run in jobs.state(args.job).open if run.state == "failed"]
+    for run in runs:
+        jobs.retry(args.job, run.id, version=args.version)
+        emit("" if args.json else printable(f"{run.id} goes on") + "\n")
+    if args.json:
+        emit_json({"retried": [run.id for run in runs]})
+    return 0
+
+
 def _then_show(verb: Callable[[Jobs, argparse.Namespace], None]) -> Callable[[Jobs, argparse.Namespace], int]:
     def work(jobs: Jobs, args: argparse.Namespace) -> int:
         verb(jobs, args)
@@ -188,11 +203,11 @@ ACTIONS = {
         _resolve,
     ),
     "retry": _action(
-        "JOB ID --version",
-        "let a failed run go on",
-        "Let a run go on now, with all its tries. Steps that are done stay done.",
+        "JOB [ID...] --failed --version",
+        "let failed runs go on",
+        "Let runs go on now, with all their tries. Steps that are done stay done.",
         "retry billing 2026-01-01T02:00:00Z:17",
-        _then_show(lambda jobs, args: jobs.retry(args.job, args.id, version=args.version)),
+        _retry,
     ),
     "cancel": _action(
         "JOB ID",

@@ -92,6 +92,9 @@ class NotLeaderError(CoordinationError):
 class FencedError(CoordinationError):
     """A write with a token that is not the name's live one was refused."""
 
+    # The record is bound to another name than the writer's.
+    _foreign = False
+
 
 class VersionConflictError(CoordinationError):
     """A write expected another version of the record and was refused. Read the record, and decide again."""
@@ -171,7 +174,9 @@ def fenced_error(about: str, bound: str, name: str, token: int, expected: int | 
         if expected == 0:
             return VersionConflictError(f"{about}: it was expected not to exist, and a holder of {bound!r} has written it", "read it")
         writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
-        return FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
+        error = FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
+        error._foreign = True
+        return error
     return FencedError(
         f"{about}: token {token} is not a live one of {name!r}", "stop this work: its lease is over, and another may hold the name"
     )

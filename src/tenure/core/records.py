@@ -6,20 +6,34 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure.core import arguments
-from tenure.core.backend import Write
-from tenure.core.errors import LossReason, UsageError
+from tenure.core.backend import Steps, Write
+from tenure.core.errors import FencedError, LossReason, UsageError, version_error
 from tenure.core.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.lease_state import LeaseState
-from tenure.core.runtime.call_loop import Call
 from tenure.core.values import Record
-from tenure.core.verbs import AsyncVerbs, Verbs, VerbsBase, awaited, iterated
+from tenure.core.verbs import AsyncVerbs, Verbs, awaited, iterated
 from tenure.core.watch import AsyncRecordWatch, RecordWatch
 
 
-def _write(verbs: VerbsBase, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object) -> Call[Any]:
-    backend, timeout_s = verbs._open("delete" if value is None else "put", timeout)
+def _write(verbs: Verbs, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object) -> Any:
+    verb = "delete" if value is None else "put"
+    backend, timeout_s = verbs._open(verb, timeout)
     write = Write(arguments.name(key, "key"), value, _writer(lease), arguments.expected_version(expected_version))
-    return backend.write_record(write, timeout_s)
+
+    def conditional(expected: int) -> Steps[Any]:
+        try:
+            return (yield backend.write_record(write, timeout_s))
+        except FencedError as error:
+            if not error._foreign:
+                raise
+            # Backends look at the name first. If its holder has also changed the version, the writer has lost a race.
+            found = yield backend.read_record(write.key, timeout_s)
+            if (version := found.version if found else 0) != expected:
+                raise version_error(f"{verb} {write.key.decode()!r}", expected, version) from None
+            raise
+
+    expected = write.expected_version
+    return verbs._follow(conditional(expected)) if expected else verbs._run(backend.write_record(write, timeout_s))
 
 
 def _writer(lease: object) -> LeaseState | None:
@@ -85,8 +99,8 @@ class Records(Verbs):
                 again.
             UsageError: a bad argument, or a closed coordinator. Nothing was sent.
         """
-        written: Call[Record] = _write(self, key, arguments.record_value(value), lease, expected_version, timeout)
-        return self._run(written)
+        written: Record = _write(self, key, arguments.record_value(value), lease, expected_version, timeout)
+        return written
 
     def delete(
         self,
@@ -101,8 +115,8 @@ class Records(Verbs):
         Returns:
             Whether the record existed.
         """
-        existed: Call[bool] = _write(self, key, None, lease, expected_version, timeout)
-        return self._run(existed)
+        existed: bool = _write(self, key, None, lease, expected_version, timeout)
+        return existed
 
     def list(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> Iterator[tuple[str, Record]]:
         """Iterate over ``(key, record)`` of all records whose keys begin with ``prefix``, in no particular order.

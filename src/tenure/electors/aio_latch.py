@@ -155,6 +155,11 @@ class AsyncLeaderLatch(AsyncState):
         return self._task is not None
 
     @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called."""
+        return self._closing
+
+    @property
     def lease(self) -> AsyncLease | None:
         """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
         lease = self._lease

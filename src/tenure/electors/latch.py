@@ -190,6 +190,11 @@ class LeaderLatch(BlockingState):
         return self._inner is not None
 
     @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called."""
+        return self._closed
+
+    @property
     def lease(self) -> Lease | None:
         """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
         lease = None if self._inner is None else self._inner.lease

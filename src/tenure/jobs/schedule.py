@@ -387,6 +387,11 @@ class Schedule(ScheduleBase):
         """Whether ``start`` was called."""
         return self._thread is not None
 
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called, on the schedule or on its coordinator."""
+        return self._closed.is_set() or self._coordinator.closed
+
     def _stop_new_runs(self) -> None:
         self._closed.set()
 
@@ -459,6 +464,11 @@ class AsyncSchedule(ScheduleBase):
     def started(self) -> bool:
         """Whether ``start`` was called."""
         return self._task is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called, on the schedule or on its coordinator."""
+        return (self._closing is not None and self._closing.is_set()) or self._coordinator.closed
 
     def start(self) -> None:
         """Start the schedule in a task of the running loop, and return at once. Raises UsageError if it was started or closed

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from datetime import datetime
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError, FencedError, UsageError, VersionConflictError
+from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.jobs.ledger import ID_MAX_CHARACTERS, slot
 from tenure.core.jobs.registry import About, about_key, begin_new_times, register
 from tenure.core.jobs.runs import RunRecord, RunState, as_json
@@ -59,7 +59,7 @@ class _Times(ScheduleBase):
         if found is None:
             # Times count from the job's first start, so even its first time is caught up. After a deletion they count from now.
             first = RunLog(self._started_ms or self._now_ms())
-            with contextlib.suppress(VersionConflictError, FencedError):
+            with contextlib.suppress(VersionConflictError):
                 await settled(self._coordinator.records.put(key, first.encode(), expected_version=0, timeout=timeout))
             found = await super()._get(key, timeout)
         self._started_ms = None
@@ -74,6 +74,10 @@ class _Times(ScheduleBase):
     def _time_of_request(self, control: Control, now_ms: int) -> int:
         # The same for every process, so that a request makes one run. It is never one of the job's own times.
         return control.requested_ms + (self._plan.between(control.requested_ms - 1, control.requested_ms) is not None)
+
+    def _saw(self, ran_ms: int | None) -> None:
+        # Only the record counts. If the store has forgotten that a run was submitted, that run may be unfinished.
+        self._seen_ms = ran_ms
 
     def _instead_of(self, doubt: tuple[int, int], known: int | None) -> int | None:
         # A job loses no time silently. One failed run stands for them all.
@@ -140,6 +144,11 @@ class Worker(ABC):
     def started(self) -> bool:
         """Whether ``start`` was called."""
         return self._started_in is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called, on the job or on its coordinator."""
+        return self._job.stopping.is_set() or self._ledger.coordinator.closed
 
     @abstractmethod
     def _spawn(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -220,7 +229,7 @@ class Worker(ABC):
 
     async def _serve(self) -> None:
         job = self._job
-        while not job.stopping.is_set() and not self._ledger.coordinator.closed:
+        while not self.closed:
             try:
                 await self._follow_times()
                 await self._finder.look()

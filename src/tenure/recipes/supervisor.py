@@ -236,6 +236,11 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
         """Whether ``start`` was called."""
         return self._task is not None
 
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called after ``start``."""
+        return self._closing
+
     def start(self) -> None:
         """Begin ``run`` in a task of the running loop. Raises UsageError if it was started before."""
         check_async(self._work)
@@ -292,6 +297,11 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     def started(self) -> bool:
         """Whether ``start`` was called."""
         return self._thread is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called after ``start``."""
+        return self.started and self._closed.is_set()
 
     def start(self) -> None:
         """Begin to serve the keys, in the background. Raises UsageError if it was started before."""
