@@ -76,7 +76,7 @@ HOMES: dict[str, tuple[str, ...]] = {
         "src/tenure/integrations/",
     ),
     "pathlib": ("src/tenure/cli/", TESTING),
-    "urllib": ("src/tenure/stores/",),
+    "urllib": ("src/tenure/stores/", "src/tenure/integrations/django/"),
     "http": ("src/tenure/cli/group/demo_service.py", "src/tenure/cli/group/demo_worker.py"),
 }
 OPENERS = (

@@ -15,9 +15,8 @@ from datetime import datetime
 
 from fastapi import FastAPI
 
-import tenure
 from bench.periodic.jobs import BEGIN_S, EVERY_S, FORM, JOBS, LEASE_S, NODES, REDIS, started, work
-from tenure.integrations import starlette
+from tenure.integrations.starlette import Tenure
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(message)s")
 
@@ -54,24 +53,19 @@ async def locked() -> None:
             continue
 
 
-@asynccontextmanager
-async def scheduled(app: FastAPI) -> AsyncIterator[None]:
-    async with starlette.lifespan(NODES, {})(app):
-        elector = tenure.aio.LeaderElector(app.state.tenure.coordinator, tenure.ElectionOptions(lease_time=LEASE_S, auto_extend=True))
+jobs = Tenure(NODES)
 
-        @tenure.leader_scheduled(elector, "periodic", every=EVERY_S, catch_up="all")
-        async def periodic(due: datetime) -> None:
-            await work_for(due.timestamp())
 
-        async with periodic:
-            yield
+@jobs.scheduled("periodic", every=EVERY_S, catch_up="all", lease_time=LEASE_S)
+async def periodic(due: datetime) -> None:
+    await work_for(due.timestamp())
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     started()
     if FORM.startswith("tenure"):
-        async with scheduled(app):
+        async with jobs.lifespan(app):
             yield
     else:
         task = asyncio.create_task(alone() if FORM == "alone" else locked())

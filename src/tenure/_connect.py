@@ -78,12 +78,13 @@ def connect(
         if secret is not None or tls is not None:
             raise UsageError("secret and tls are for raft nodes", "a store takes its credentials and TLS settings from its URL")
         return stores.connect(lookup.find(target, namespace), arguments.timeout_s(timeout), wait)
-    if namespace is not None:
-        raise UsageError("namespace is for stores", "on a raft group, use for_tenant or a prefix for your names")
     if not names_nodes(target):
         from tenure.cluster.embedded import local
 
+        # Each one is apart from all others, whatever the namespace.
         return local()
+    if namespace is not None:
+        raise UsageError("namespace is for stores", "on a raft group, use for_tenant or a prefix for your names")
     from tenure.cluster.client.connect import connect as connect_to_nodes
 
     return connect_to_nodes(target, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)

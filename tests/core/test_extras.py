@@ -14,6 +14,7 @@ USES = {
     "import tenure.integrations.apscheduler": ("apscheduler", "apscheduler"),
     "import tenure.integrations.celery": ("celery", "celery"),
     "import tenure.integrations.django": ("django", "django"),
+    "import tenure.integrations.flask": ("flask", "flask"),
     "import tenure.integrations.opentelemetry": ("opentelemetry", "opentelemetry"),
     "import tenure.integrations.starlette": ("starlette", "starlette"),
     "tenure.observe.metrics.PrometheusMetrics()": ("prometheus_client", "prometheus"),

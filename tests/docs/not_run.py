@@ -11,7 +11,7 @@ NOT_RUN = {
         "python -m pip install ",
         "python -m build --sdist",
         "python3 -m venv /opt/tenure ",
-        "pip install '.[starlette]' ",
+        "pip install '.[",
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.raft.sim "),

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import os
+import re
+import signal
 import subprocess
 import sys
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +20,7 @@ from tenure.core.records import Records
 from tenure.core.values import Record
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
+from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 
@@ -29,6 +35,69 @@ def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
         return written
 
     monkeypatch.setattr(Records, "put", put_without_reply)
+
+
+def stand_ins(program: str) -> str:
+    """A page's leader, which prints more often, and says in which process it runs."""
+    line = '__import__("os").write(1, b"prices refreshed by %d\\n" % __import__("os").getpid())'
+    return program.replace('print("prices refreshed", flush=True)', line).replace("sleep(1)", "sleep(0.1)").replace("wait(1)", "wait(0.1)")
+
+
+class Servers:
+    """A directory with these files, and the lines that a reader types there. All that they start writes to one log."""
+
+    def __init__(self, directory: Path, files: Mapping[str, str], **variables: str) -> None:
+        self._directory = directory
+        self._environ = environ({"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", **variables})
+        self._started: list[subprocess.Popen[bytes]] = []
+        for name, text in {**files, "log": ""}.items():
+            (directory / name).write_text(text)
+
+    def _words(self, line: str) -> list[str]:
+        return ["sh", "-c", "exec env " + re.sub(r"\b(uvicorn|gunicorn|flask) ", r"python -m \1 ", line.strip(), count=1)]
+
+    def start(self, line: str) -> subprocess.Popen[bytes]:
+        with (self._directory / "log").open("a") as log:
+            place = self._directory
+            process = subprocess.Popen(self._words(line), cwd=place, env=self._environ, stdout=log, stderr=log, start_new_session=True)
+        self._started.append(process)
+        return process
+
+    def run(self, line: str, status: int = 0) -> str:
+        ended = subprocess.run(
+            self._words(line), cwd=self._directory, env=self._environ, capture_output=True, text=True, timeout=60, check=False
+        )
+        assert ended.returncode == status, ended.stdout + ended.stderr
+        return ended.stdout + ended.stderr
+
+    def log(self) -> str:
+        return (self._directory / "log").read_text()
+
+    def wait_for(self, text: str) -> None:
+        eventually(lambda: text in self.log(), 40.0, f"the log says {text!r}")
+
+    def leaders(self) -> set[int]:
+        """The processes of ``stand_ins`` that refresh the prices from now on."""
+        since = self.log().count("refreshed by") + 1
+        eventually(lambda: self.log().count("refreshed by") >= since + 5, 40.0, "the leader works")
+        return set(map(int, re.findall(r"refreshed by (\d+)\n", self.log())[since:]))
+
+    def stop(self) -> list[int]:
+        """Send TERM, and return the exit statuses."""
+        for process in self._started:
+            process.terminate()
+        return [process.wait(30) for process in self._started]
+
+    def __enter__(self) -> Servers:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        for process in self._started:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        if error is not None:
+            sys.stderr.write(self.log())
 
 
 def run_page(page: str, group: NodeGroup, directory: Path) -> str:

@@ -9,23 +9,28 @@ import signal
 import subprocess
 import sys
 from contextlib import closing, suppress
+from datetime import timezone
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import tenure
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, typed
+from tests.integrations.support import Servers, stand_ins
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
+from tests.support_postgres import running_postgres
 
 pytest.importorskip("django")
 
 FILES = examples("docs/integrations/django.md")
 SETTINGS = """
 SECRET_KEY = "x"
-INSTALLED_APPS = ["shop"]
+INSTALLED_APPS = ["shop", "tenure.integrations.django"]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 USE_TZ = True
 ROOT_URLCONF = "shop"
@@ -42,7 +47,9 @@ def project(tmp_path: Path) -> Path:
     (tmp_path / "shop" / "__init__.py").write_text("urlpatterns = []\n")
     (tmp_path / "settings.py").write_text(SETTINGS)
     (tmp_path / "wsgi.py").write_text(FILES["wsgi"])
-    (tmp_path / "shop" / "schedules.py").write_text(FILES["schedules"])
+    (tmp_path / "shop" / "jobs.py").write_text(FILES["jobs"])
+    (tmp_path / "shop" / "tests.py").write_text(FILES["tests"])
+    (tmp_path / "manage.py").write_text("from django.core.management import execute_from_command_line\nexecute_from_command_line()\n")
     (tmp_path / "shop" / "models.py").write_text(FILES["models"])
     (commands / "import_stock.py").write_text(FILES["import_stock"])
     slow = FILES["import_stock"].replace('return "stock imported"', 'print("began", flush=True); input(); return "slowly"')
@@ -143,8 +150,8 @@ open("threads", "a").write(f"{len(os.listdir('/proc/self/task')) if os.path.exis
 """
 ASGI = """
 from django.core.asgi import get_asgi_application
-from tenure.integrations.django import with_schedules
-application = with_schedules(get_asgi_application())
+from tenure.integrations.django import with_jobs
+application = with_jobs(get_asgi_application())
 """
 GUNICORN = "gunicorn wsgi -b 127.0.0.1:PORT -w 2"
 UWSGI = "uwsgi --master --enable-threads --processes 4 --http-socket 127.0.0.1:PORT --module wsgi --need-app"
@@ -177,7 +184,7 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
     uwsgi = [str(found), "--virtualenv", sys.prefix, "--hook-accepting", "print:ready"]
     command = uwsgi if program == "uwsgi" else [sys.executable, "-m", program]
     tenure_group.start()
-    (project / "shop" / "schedules.py").write_text(HELD)
+    (project / "shop" / "jobs.py").write_text(HELD)
     (project / "wsgi.py").write_text(FILES["wsgi"] + NOTE_THREADS)
     (project / "asgi.py").write_text(ASGI)
     variables = environ({"DJANGO_SETTINGS_MODULE": "settings", "TENURE_CONNECT": tenure_group.endpoints})
@@ -216,7 +223,7 @@ OWN_LIFESPAN = """
 import contextlib, os, threading
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
-from tenure.integrations.django import with_schedules
+from tenure.integrations.django import with_jobs
 import django; django.setup()
 
 def running():
@@ -228,7 +235,7 @@ async def lifespan(app):
     yield {"pool": "open"}
     print("shutdown", running())
 
-with TestClient(with_schedules(Starlette(lifespan=lifespan))) as client:
+with TestClient(with_jobs(Starlette(lifespan=lifespan))) as client:
     print(client.app_state, running())
 """
 
@@ -240,7 +247,8 @@ def test_lifespan_of_the_application_runs_around_the_schedules(project: Path, te
     tenure_group.start()
     (project / "own.py").write_text(OWN_LIFESPAN)
     printed, complaint = start(project, tenure_group.endpoints, "own").communicate(timeout=30)
-    assert printed.replace("carts expired\n", "") == "startup False\n{'pool': 'open'} True\nshutdown False\n", complaint
+    printed = printed.replace("carts expired\n", "").replace("prices refreshed\n", "")
+    assert printed == "startup False\n{'pool': 'open'} True\nshutdown False\n", complaint
 
 
 IN_A_MASTER = """
@@ -257,7 +265,7 @@ WITHOUT_THE_HOOK = "from gunicorn.arbiter import Arbiter; del Arbiter.spawn_work
 )
 def test_schedules_that_would_never_start_are_refused_at_import(before: str, every: str, complaint: str, project: Path) -> None:
     (project / "wsgi.py").write_text(before + FILES["wsgi"])
-    (project / "shop" / "schedules.py").write_text(FILES["schedules"].replace("every=1", every))
+    (project / "shop" / "jobs.py").write_text(FILES["jobs"].replace("every=60", every))
     error = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
     assert "UsageError" in error
     assert complaint in error
@@ -285,23 +293,156 @@ COUNT = """
 import django; django.setup()
 from django.core.management import call_command
 from django.db import transaction
-from tenure.integrations.django import coordinator, start_schedules
+from tenure.integrations.django import coordinator
 from tenure.testing import eventually
 from shop.models import Stock
-from shop.schedules import count
+from shop.jobs import count
 
 call_command("migrate", run_syncdb=True, verbosity=0)
 with transaction.atomic():
     Stock.objects.bulk_create(Stock(pk=pk, amount=0) for pk in (1, 2, 3))
     count.run("here")
-start_schedules()
+import wsgi
 count.submit("worker")
-eventually(lambda: not list(coordinator().jobs.runs()), 20)
+eventually(lambda: not list(coordinator.jobs.runs()), 20)
 """
 
 
 def test_job_runs_in_a_callers_transaction_and_in_a_worker(project: Path) -> None:
-    (project / "shop" / "schedules.py").write_text(JOB)
+    (project / "shop" / "jobs.py").write_text(JOB)
     (project / "counting.py").write_text(COUNT)
     printed, complaint = start(project, "local", "counting").communicate(timeout=60)
     assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "worker") for pk in (1, 2, 3)], complaint
+
+
+def reader(project: Path, more: str = "") -> Servers:
+    return Servers(project, {"settings.py": SETTINGS + FILES["settings"] + more}, DJANGO_SETTINGS_MODULE="settings")
+
+
+def test_laptop_works_on_its_own_database_in_its_own_time_zone(project: Path) -> None:
+    (project / "shop" / "jobs.py").write_text(stand_ins(FILES["jobs"]))
+    with reader(project, 'TIME_ZONE = "Asia/Tokyo"\nTENURE["NAMESPACE"] = "shop"') as servers:
+        stock = "from shop.models import Stock; Stock.objects.create(amount=0)"
+        servers.run("python manage.py migrate --run-syncdb")
+        servers.run(f"python manage.py shell -c '{stock}'")
+        assert not (project / "db.sqlite3-tenure").exists(), "these start nothing"
+        worker = servers.start(typed("docs/integrations/django.md", "tenure work"))
+        assert servers.leaders() == {worker.pid}
+        servers.run("python manage.py tenure jobs run reorder")
+        servers.wait_for("ordered 1")
+        with tenure.connect(f"sqlite:///{project}/db.sqlite3-tenure", namespace="shop") as coordinator:
+            next_run = coordinator.jobs.state("reorder").next_run
+            assert next_run is not None
+            assert next_run.astimezone(timezone.utc).hour == 17
+            assert servers.stop() == [0]
+            assert coordinator.state("prices").leader is None
+
+
+def test_unit_tests_of_the_page_pass_and_leave_the_real_records_alone(project: Path) -> None:
+    more = "\n    def test_database(self):\n        import wsgi\n        self.assertTrue(reorder.submit('a'))\n"
+    (project / "shop" / "tests.py").write_text(FILES["tests"] + more)
+    with reader(project) as servers:
+        assert "Ran 4 tests" in servers.run("python manage.py test")
+    assert not (project / "db.sqlite3-tenure").exists()
+
+
+ON_POSTGRESQL = """
+import threading
+from django.db import connection
+from django.test import SimpleTestCase, TestCase
+from shop.jobs import reorder
+import tenure, wsgi
+
+class WithDatabase(TestCase):
+    def test_submit(self):
+        assert reorder.submit("a")
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT current_database(), count(*) > 0 FROM tenure_documents")
+            assert cursor.fetchone() == ("test_postgres", True)
+        assert "tenure application" not in [thread.name for thread in threading.enumerate()]
+
+class Without(SimpleTestCase):
+    def test_submit(self):
+        self.assertRaisesMessage(tenure.UsageError, "no test database", reorder.submit, "a")
+"""
+
+
+def test_tests_use_the_test_database_and_let_django_drop_it(project: Path) -> None:
+    psycopg = pytest.importorskip("psycopg")
+    (project / "shop" / "tests.py").write_text(ON_POSTGRESQL)
+    with running_postgres() as url:
+        parts = psycopg.conninfo.conninfo_to_dict(url)
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "OPTIONS": {"isolation_level": 2}}
+        database |= {key.upper(): parts.get(key, "") for key in ("user", "password", "host", "port")}
+        with reader(project, f"DATABASES = {{'default': {database!r}}}") as servers:
+            assert "Destroying test database" in servers.run("python manage.py test shop.tests.WithDatabase")
+            servers.run("python manage.py test shop.tests.Without")
+        with psycopg.connect(url) as connection:
+            assert connection.execute("SELECT to_regclass('tenure_documents')").fetchone() == (None,)
+
+
+CHECKS = """
+import django; django.setup()
+from django.core import checks
+from django.test import override_settings
+
+for setting in ({}, {"CONECT": "local"}, {"CONNECT": "nosuch://x"}, "local", {"CONNECT": "database"}, {"CONNECT": "127.0.0.1:1"}):
+    with override_settings(TENURE=setting):
+        print(*[found.id for found in checks.run_checks(tags=["tenure"], include_deployment_checks=True)])
+"""
+
+
+def test_system_checks_find_bad_settings(project: Path) -> None:
+    (project / "checking.py").write_text(CHECKS)
+    printed, complaint = start(project, "", "checking").communicate(timeout=60)
+    assert printed.splitlines() == ["tenure.W001", "tenure.E001", "tenure.E001", "tenure.E001", "tenure.W002", ""], complaint
+
+
+SCHEDULERS = """
+from celery import Celery
+from tenure.integrations import apscheduler, celery
+import django; django.setup()
+
+background = apscheduler.BackgroundScheduler()
+background.start()
+beat = celery.Scheduler(Celery(broker="memory://"))
+beat.tick()
+from tenure.integrations.django import coordinator
+from tenure.testing import eventually
+eventually(lambda: {lease.name for lease in coordinator.leases()} == {"apscheduler", "celery-beat"}, 20)
+beat.close()
+background.shutdown()
+"""
+
+
+def test_beat_and_apscheduler_read_the_setting_of_django(project: Path) -> None:
+    pytest.importorskip("celery")
+    pytest.importorskip("apscheduler")
+    (project / "schedulers.py").write_text(SCHEDULERS)
+    with reader(project) as servers:
+        servers.run("TENURE_CONNECT=127.0.0.1:1 python schedulers.py")
+
+
+@pytest.mark.parametrize(
+    ("vendor", "given", "url"),
+    [
+        ("postgresql", {"PASSWORD": "p@ss/?", "HOST": "db", "PORT": 6432}, "postgresql://ada:p%40ss%2F%3F@db/shop?port=6432"),
+        ("postgresql", {"HOST": "/run/pg", "OPTIONS": {"pool": True}}, "postgresql://ada@%2Frun%2Fpg/shop"),
+        ("postgresql", {"USER": "", "NAME": "", "OPTIONS": {"service": "a b"}}, "postgresql:///?service=a%20b"),
+        ("postgresql", {"OPTIONS": {"assume_role": "r"}}, "postgresql://ada@/shop?options=-c%20role%3Dr"),
+        ("mysql", {"HOST": "::1", "PORT": "3307", "OPTIONS": {"ssl": {"ca": "ca"}, "charset": "x"}}, "mysql://ada@[::1]:3307/shop?ssl-ca=ca"),
+        ("mysql", {"HOST": "/run/my"}, "mysql://ada@localhost/shop?unix_socket=%2Frun%2Fmy"),
+        ("mysql", {"OPTIONS": {"read_default_file": "my.cnf"}}, None),
+        ("oracle", {}, None),
+    ],
+)
+def test_database_becomes_a_url(vendor: str, given: dict[str, object], url: str | None) -> None:
+    from tenure.integrations.django._settings import url_of
+
+    usual = {"NAME": "shop", "USER": "ada", "PASSWORD": "", "HOST": "", "PORT": "", "OPTIONS": {}}
+    connection = SimpleNamespace(vendor=vendor, display_name=vendor, settings_dict={**usual, **given})
+    if url is None:
+        with pytest.raises(tenure.UsageError, match="give the URL"):
+            url_of(connection)
+    else:
+        assert url_of(connection) == url

@@ -10,15 +10,13 @@ from typing import Any
 
 import pytest
 
-import tenure
-
 fastapi = pytest.importorskip("fastapi")
 
 from starlette.applications import Starlette  # noqa: E402
 from starlette.responses import JSONResponse  # noqa: E402
 from starlette.routing import Mount, Route, Router  # noqa: E402
 
-from tenure.integrations.starlette import healthz, leader, lifespan, readyz  # noqa: E402
+from tenure.integrations.starlette import Tenure  # noqa: E402
 
 # FastAPI deprecates ``on_event``, and applications still use it.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -31,11 +29,9 @@ class Parts:
         self.with_tenure = with_tenure
         self.seen: list[object] = []
         self.leading: dict[str, asyncio.Event] = {}
+        self.jobs: dict[str, Tenure] = {}
 
     def lifespan(self, name: str = "prices") -> Any:
-        async def nodes() -> Any:
-            return tenure.aio.local()
-
         async def work() -> None:
             self.leading[name].set()
             await asyncio.Event().wait()
@@ -43,7 +39,9 @@ class Parts:
         if not self.with_tenure:
             return None
         self.leading[name] = asyncio.Event()
-        return lifespan(nodes, {name: work})
+        jobs = self.jobs[name] = Tenure("local")
+        jobs.leader(name)(work)
+        return jobs.lifespan
 
     def own(self, inner: Any = None) -> Any:
         @asynccontextmanager
@@ -61,10 +59,10 @@ class Parts:
 
     def routes(self) -> list[Route]:
         async def endpoint(request: Any) -> JSONResponse:
-            if self.with_tenure:
-                assert [(await leader(name)(request)).name for name in self.leading] == list(self.leading)
-                assert json.loads(bytes((await healthz(request)).body)) == {"leads": list(self.leading)}
-                assert (await readyz(request)).status_code == 200
+            for name, jobs in self.jobs.items():
+                assert (await jobs.only_leader(name)(request)).name == name
+                assert json.loads(bytes((await jobs.healthz(request)).body)) == {"leads": [name]}
+                assert (await jobs.readyz(request)).status_code == 200
             return JSONResponse(request.scope["state"])
 
         return [Route("/shop/prices", endpoint), Route("/prices", endpoint)]

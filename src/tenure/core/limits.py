@@ -22,5 +22,8 @@ SCHEDULE_EVERY_MIN_MS: Final = 100
 SCHEDULE_EVERY_MAX_MS: Final = 366 * 24 * 3600 * 1000
 SCHEDULE_JITTER_MAX_MS: Final = 24 * 3600 * 1000
 
+# The default for all that leads for long. Such a lease is renewed, so its length only says how long nobody leads after a crash.
+RENEWED_LEASE_S: Final = 10.0
+
 # By how much two clocks may differ in speed.
 CLOCK_DRIFT: Final = 0.01

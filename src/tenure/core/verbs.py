@@ -68,6 +68,12 @@ class Backends:
             self._closed = True
             return self._each.peek()
 
+    def reopen(self) -> None:
+        """After ``close``: let the next call open a new backend."""
+        with self._each.lock:
+            self._each.forget()
+            self._closed = False
+
 
 class VerbsBase:
     def __init__(self, backends: Backends) -> None:

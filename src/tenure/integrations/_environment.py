@@ -1,29 +1,89 @@
-"""Connects as the command line does: from ``TENURE_CONNECT``, ``TENURE_SECRET_FILE`` and the other variables of its options."""
+"""The one setting of all integrations: an application's ``TENURE``, and ``TENURE_CONNECT`` and its relatives where that says nothing."""
 
 from __future__ import annotations
 
+import inspect
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
 
 import tenure
 from tenure.cli.options import CLIENT, CONNECT, Parser, read_tls
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
+from tenure.stores import lookup
+
+# Options of the command line by their names, such as ``{"CONNECT": "redis://cache", "TIMEOUT": 2}``. None counts as not set.
+Settings: TypeAlias = Mapping[str, Any]
+
+KEYS: Final = ("NAMESPACE", *(option.dest.upper() for option in CLIENT if not option.dest.startswith("log_")))
 
 
-def connect_as_configured(settings: Mapping[str, str | None]) -> Coordinator:
-    """A coordinator by the settings of an application, and by the environment where these say nothing. It waits for no node.
+def checked(settings: object) -> dict[str, Any]:
+    """Return the settings that are set. Raises UsageError for an unknown one."""
+    if not isinstance(settings, Mapping):
+        raise UsageError(f"TENURE is {type(settings).__name__}", 'give a dictionary, such as {"CONNECT": "sqlite:///tenure.db"}')
+    for key in settings:
+        if key not in KEYS:
+            raise UsageError(f"TENURE has the unknown key {key!r}", f"use {', '.join(KEYS)}")
+    return {key: value for key, value in settings.items() if value not in (None, "")}
 
-    Args:
-        settings: variables of the command line and their values, such as ``{"TENURE_CONNECT": "127.0.0.1:7101"}``.
+
+def target_of(settings: Settings) -> Any:
+    """What to connect to: a text, or a function that opens a coordinator. Empty if nothing says it."""
+    return settings.get("CONNECT") or os.environ.get(CONNECT.variable, "").strip()
+
+
+def _variables(settings: Settings) -> dict[str, str]:
+    texts = {key: ",".join(value) if isinstance(value, (list, tuple)) else value for key, value in checked(settings).items()}
+    return {f"TENURE_{key}": str(value) for key, value in texts.items() if key != "NAMESPACE" and not callable(value)}
+
+
+def connect_as_configured(settings: Settings, role: str = "client") -> Coordinator:
+    """Open a coordinator. It does not wait for the store or the nodes, unless a function of the user's does.
 
     Raises:
-        UsageError: an address is missing, or a value is bad.
+        UsageError: nothing says what to connect to, or a value is bad.
     """
+    target = target_of(settings)
+    if not target:
+        raise UsageError(f"{CONNECT.variable} is not set", "set it to your store's URL, to raft nodes, or to sqlite:///tenure.db for a try")
+    if callable(target):
+        opened = target()
+        if not isinstance(opened, Coordinator):
+            if inspect.iscoroutine(opened):
+                opened.close()
+            hint = "write it with def, and return what tenure.connect, tenure.join or tenure.cluster.join_or_connect returns"
+            raise UsageError(f"the function that opens the coordinator returned {type(opened).__name__}", hint)
+        return opened
     parser = Parser(prog="tenure")
     parser.add_options(CLIENT)
-    variables = {**os.environ, **{name: value for name, value in settings.items() if value}}
-    if not variables.get(CONNECT.variable):
-        raise UsageError(f"{CONNECT.variable} is not set", f"set it, or the setting of your application, to {CONNECT.metavar} or a URL")
-    options = parser.finish(parser.parse_args([]), variables)
-    return tenure.connect(options.connect, timeout=options.timeout, secret=options.secret_file, tls=read_tls(options), wait=False)
+    options = parser.finish(parser.parse_args([]), {**os.environ, **_variables(settings)})
+    return tenure.connect(
+        options.connect, namespace=settings.get("NAMESPACE"), secret=options.secret_file, tls=read_tls(options), timeout=options.timeout,
+        role=role, wait=False,
+    )  # fmt: skip
+
+
+def check(settings: Settings) -> None:
+    """Raise what ``connect_as_configured`` would raise for bad settings. It starts no thread, so the process may fork next."""
+    target = target_of(checked(settings))
+    if not callable(target) and target != "local":
+        connect_as_configured(settings).close()
+
+
+def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
+    """Run a command of ``tenure`` with the settings of an application. Returns the exit status."""
+    from tenure.cli.main import run
+
+    variables, url, namespace = _variables(settings), target_of(settings), settings.get("NAMESPACE")
+    if namespace and lookup.is_url(url):
+        variables[CONNECT.variable] = f"{url}{'&' if '?' in url else '?'}namespace={lookup.find(url, namespace).namespace}"
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        return run(words, prog=prog)
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)

@@ -24,6 +24,8 @@ from tenure.core.lease import Lease
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
+from tenure.integrations._environment import connect_as_configured
+from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import Entry, Listing
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
 
@@ -60,6 +62,7 @@ class _LeaderMixin(BaseScheduler):
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler.
+            None: connect as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says.
         leader_name: the name that is led: one for all schedulers that share their jobs.
         leader_options: by default a lease of 3 s. That is how long jobs wait after the leader's machine died.
         refresh: seconds after which the leader looks for jobs that other processes have added.
@@ -69,7 +72,7 @@ class _LeaderMixin(BaseScheduler):
     def __init__(
         self,
         *args: Any,
-        coordinator: Coordinator,
+        coordinator: Coordinator | None = None,
         leader_name: str = NAME,
         leader_options: ElectionOptions | None = None,
         refresh: float = 1.0,
@@ -78,7 +81,7 @@ class _LeaderMixin(BaseScheduler):
         arguments.name(leader_name, "leader_name")
         if not hasattr(BaseScheduler, "_process_jobs"):
             raise UsageError("tenure does not know this release of APScheduler", "update tenure, or install an older APScheduler 3")
-        self._coordinator = coordinator
+        self._coordinator = coordinator = coordinator or connect_as_configured(django_settings())
         self._leader_name = leader_name
         # The latch checks the options.
         self._leader_options = LeaderLatch(coordinator, leader_options or ElectionOptions(lease_time=3.0)).options

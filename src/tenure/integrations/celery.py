@@ -19,7 +19,8 @@ from tenure.core.records import Records
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
-from tenure.integrations._environment import connect_as_configured
+from tenure.integrations._environment import checked, connect_as_configured
+from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import Entry, Listing
 
 with extra("celery"):
@@ -48,10 +49,9 @@ class Scheduler(beat.Scheduler):
     each task is sent once for each of its times, also when the leading machine dies. If it dies right between the two, that task is not
     sent. A beat that cannot reach the broker does not lead.
 
-    Settings of the Celery application, or variables of the environment:
+    It connects as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says. Settings of the Celery application:
 
-    - ``tenure_connect`` (``TENURE_CONNECT``): the addresses of the nodes.
-    - ``tenure_secret_file`` (``TENURE_SECRET_FILE``): see the command line.
+    - ``tenure_connect``, ``tenure_secret_file``: these count before both.
     - ``tenure_beat_name``: the name that is led, ``celery-beat`` by default.
     - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 3 by default.
     """
@@ -116,7 +116,7 @@ class Scheduler(beat.Scheduler):
         conf = self.app.conf
         if self._coordinator is None:
             self._coordinator = connect_as_configured(
-                {"TENURE_CONNECT": conf.get("tenure_connect"), "TENURE_SECRET_FILE": conf.get("tenure_secret_file")}
+                {**django_settings(), **checked({"CONNECT": conf.get("tenure_connect"), "SECRET_FILE": conf.get("tenure_secret_file")})}
             )
         if self._listing is None:
             self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)

@@ -8,6 +8,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -114,7 +115,7 @@ class Worker(ABC):
         self._job, self._ledger, self._plan = job, job.ledger, plan
         self._finder = Finder(job)
         # Jobs that share a resource queue for it, so that a busy one cannot starve the other.
-        self._queues = any(resources)
+        self._queues, self._resources = any(resources), resources
         self._about = About.of(self.name, "job", plan, job.version)
         self._next_register, self._has_submitted = -math.inf, False
         self._started_in: object = None
@@ -173,6 +174,10 @@ class Worker(ABC):
             self._times.begin()
         self._started_in = this_process()
         self._spawn(self._serve)
+
+    def _renew(self) -> None:
+        """After ``close`` has returned: make the job as new. An application's jobs start again with each of its tests."""
+        type(self).__init__(self, replace(self._job, stopping=threading.Event()), self._plan, self._resources)
 
     # Submitting.
 

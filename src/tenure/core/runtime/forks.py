@@ -80,6 +80,10 @@ class PerProcess(Generic[T]):
         """Return the value of this process, or None if it has none yet."""
         return self._made.get(this_process())
 
+    def forget(self) -> None:
+        """Let the next ``get`` of this process make a new value."""
+        self._made.pop(this_process(), None)
+
     def set(self, value: T) -> None:
         """Give this process a value that exists already."""
         self._made[this_process()] = value

@@ -1,0 +1,101 @@
+"""For frameworks without a lifespan: the work runs in an event loop on a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import concurrent.futures.thread  # Its exit handler must be older than ours, so that it runs later.
+import sys
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+from tenure._serve import serve
+from tenure.core.errors import UsageError
+from tenure.core.runtime.forks import PerProcess
+from tenure.integrations._application import Application
+from tenure.integrations._environment import check, run_command
+from tenure.integrations._workers import in_each_worker
+
+
+class _Runner:
+    """Starts and stops an application's work in this process, once."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def start(self) -> None:
+        """Return when the work has started. Idempotent. Raises what opening the coordinator raises."""
+        with self._lock:
+            if self._thread is not None:
+                return
+            began: concurrent.futures.Future[None] = concurrent.futures.Future()
+            self._stop = concurrent.futures.Future()
+            thread = threading.Thread(target=lambda: asyncio.run(self._run(began)), name="tenure application", daemon=True)
+            thread.start()
+            began.result()
+            self._thread = thread
+
+    async def _run(self, began: concurrent.futures.Future[None]) -> None:
+        try:
+            async with self._application._connected(), self._application._working():
+                began.set_result(None)
+                await asyncio.wrap_future(self._stop)
+        except BaseException as error:
+            if began.done():
+                raise
+            began.set_exception(error)
+
+    def close(self) -> None:
+        """Return when what runs has ended. Idempotent."""
+        with self._lock:
+            if self._thread is not None:
+                if not self._stop.done():
+                    self._stop.set_result(None)
+                self._thread.join()
+                self._thread = None
+
+
+class ThreadedApplication(Application):
+    """An application whose work runs in the workers of a web server, or in a process of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._runners = PerProcess(self._new_runner)
+
+    def _new_runner(self) -> _Runner:
+        # Handlers of ``atexit`` come too late: by then a function could use no thread pool, and start no thread.
+        register: Any = vars(threading)["_register_atexit"]
+        register(self._stop)
+        return _Runner(self)
+
+    def _start(self) -> None:
+        if self._names:
+            self._runners.get().start()
+
+    def _stop(self) -> None:
+        if (runner := self._runners.peek()) is not None:
+            runner.close()
+
+    def _start_in_each_worker(self) -> None:
+        # uWSGI would only print an error that comes after the fork.
+        check(self._settings())
+        in_each_worker(self._start)
+
+    def _command(self, words: Sequence[str], prog: str) -> int:
+        """``work``, or any command of ``tenure`` with the application's settings. Returns the exit status."""
+        if not words or words[0] != "work":
+            if not words or words[0] in ("-h", "--help", "help"):
+                sys.stdout.write(f"{prog} work: do this application's work until TERM or Ctrl-C\n\n")
+            return run_command(self._settings(), words, prog)
+        if words[1:]:
+            raise UsageError(f"{prog} work takes no arguments", "it does this application's work until TERM or Ctrl-C")
+        if not self._names:
+            raise UsageError("this application has no job, schedule or leader", "declare one in a module that it imports at its start")
+        check(self._settings())
+        sys.stderr.write(f"tenure: working on {', '.join(self._names)}\n")
+        serve(self._runners.get())
+        return 0

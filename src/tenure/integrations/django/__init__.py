@@ -1,0 +1,187 @@
+"""Django: jobs, schedules and leaders, and management commands that never run twice at a time.
+
+Add ``"tenure.integrations.django"`` to ``INSTALLED_APPS``. It imports ``jobs.py`` of each application, and starts nothing.
+``settings.TENURE`` says where to connect, such as ``{"CONNECT": "database"}``. Without it, ``TENURE_CONNECT`` counts.
+
+``job``, ``scheduled`` and ``leader`` declare the work. It runs in ``manage.py tenure work``, and in web workers that use ``with_jobs``.
+``coordinator`` is for leases, records and electors of your own. It opens at its first use.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.runtime.extras import extra
+from tenure.electors.blocking import LeaderElector
+from tenure.electors.options import ElectionOptions
+from tenure.electors.results import ActionFailed, LeaseLost, Skipped
+from tenure.integrations._application import is_async
+from tenure.integrations._environment import Settings, check
+from tenure.integrations._threaded import ThreadedApplication
+
+with extra("django"):
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from django.apps import apps as registry
+    from django.conf import settings
+    from django.core.management.base import BaseCommand, CommandError, CommandParser
+    from django.db import close_old_connections, connections
+
+    from tenure.integrations.django._settings import in_tests, project_settings
+
+__all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_jobs"]
+
+EXIT_NOT_LEADER: Final = 75
+EXIT_UNAVAILABLE: Final = 69
+
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+A = TypeVar("A", bound=Callable[..., Any])
+
+
+class _Project(ThreadedApplication):
+    def _settings(self) -> Settings:
+        return project_settings()
+
+    def _timezone(self) -> str:
+        return settings.TIME_ZONE or "UTC"
+
+    @contextlib.contextmanager
+    def _around(self) -> Iterator[None]:
+        _close_old_connections()
+        try:
+            yield
+        finally:
+            _close_old_connections()
+
+    @contextlib.asynccontextmanager
+    async def _around_async(self) -> AsyncIterator[None]:
+        # As for a request: the queries of one call share a thread, and hold up no other call.
+        async with ThreadSensitiveContext():
+            try:
+                yield
+            finally:
+                await sync_to_async(_close_old_connections)()
+
+
+def _close_old_connections() -> None:
+    """Django does that around each request. A caller's transaction, such as that of a test, is not ours to end."""
+    if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        close_old_connections()
+
+
+_project: Final = _Project()
+coordinator: Final = _project.coordinator
+job: Final = _project.job
+scheduled: Final = _project.scheduled
+leader: Final = _project.leader
+
+
+class LeaderCommand(BaseCommand):
+    """A management command of which one runs at a time, on all machines together. Write ``handle`` as usual.
+
+    A second call ends with status 75; with ``--wait S`` it waits for its turn first, unless the command has a ``--wait`` of its own.
+
+    Attributes:
+        leader_name: the name that is led; by default ``command:`` and the name of the command.
+        lease_time: seconds until the name is free after the command's machine died. The lease is renewed while the command runs.
+    """
+
+    leader_name: str | None = None
+    lease_time: float = RENEWED_LEASE_S
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        with contextlib.suppress(argparse.ArgumentError):
+            text = "Seconds to wait while another machine runs this command."
+            parser.add_argument("--wait", dest="tenure_wait", type=float, default=0.0, metavar="S", help=text)
+        return parser
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        name = self.leader_name or f"command:{self.__module__.rpartition('.')[2]}"
+        wait = options.pop("tenure_wait", 0.0)
+        try:
+            _project._open()
+            elector = LeaderElector(coordinator, ElectionOptions(wait_time=wait, lease_time=self.lease_time, auto_extend=True))
+            ended = elector.run_if_leader_result(name, functools.partial(super().execute, *args, **options))
+        except CoordinationError as error:
+            raise CommandError(str(error), returncode=EXIT_UNAVAILABLE) from error
+        match ended:
+            case Skipped(holder=holder):
+                raise CommandError(f"This command runs already: {holder or 'another process'} leads {name!r}.", returncode=EXIT_NOT_LEADER)
+            case ActionFailed(cause=cause):
+                raise cause
+            case LeaseLost(cause=cause):
+                raise CommandError(f"The lease of {name!r} was lost: the command may run elsewhere now.") from cause
+            case _:
+                output: str | None = ended.value
+                return output
+
+
+def with_jobs(application: A) -> A:
+    """Do the work in this web server's workers: ``application = with_jobs(get_wsgi_application())``, or the same in ``asgi.py``.
+
+    The master process of gunicorn or uWSGI starts nothing, and neither do tests. A worker that stops waits for the functions that run.
+    Under ASGI, the work starts after the application's own startup, if it has one, and stops before its shutdown.
+
+    Raises:
+        UsageError: a bad or missing setting, or tenure is not in ``INSTALLED_APPS``.
+    """
+    if not registry.is_installed(__name__):
+        raise UsageError("tenure is not in INSTALLED_APPS, so it has imported no jobs.py", f'add "{__name__}"')
+    if in_tests():
+        return application
+    if not is_async(application):
+        _project._start_in_each_worker()
+        return application
+    check(project_settings())
+
+    async def serve(scope: Message, receive: Receive, send: Send) -> None:
+        # uvicorn ends without Python's exit handlers, so only a lifespan can wait for the functions.
+        if scope["type"] == "lifespan":
+            await _lifespan(application, scope, receive, send)
+            return
+        if not _project._runs and not in_tests():
+            # Daphne has no lifespan.
+            await asyncio.to_thread(_project._start)
+        await application(scope, receive, send)
+
+    return cast(A, serve)
+
+
+async def _lifespan(application: Callable[..., Awaitable[None]], scope: Message, receive: Receive, send: Send) -> None:
+    seen: set[str] = set()
+
+    async def hear() -> Message:
+        message = await receive()
+        seen.add(message["type"])
+        if message["type"] == "lifespan.shutdown":
+            await asyncio.to_thread(_project._stop)
+        return message
+
+    async def say(message: Message) -> None:
+        seen.add(message["type"])
+        if message["type"] == "lifespan.startup.complete":
+            await asyncio.to_thread(_project._start)
+        await send(message)
+
+    try:
+        await application(scope, hear, say)
+    except Exception:
+        # Django raises at once: it has no lifespan.
+        if seen:
+            raise
+    for event in ("lifespan.startup", "lifespan.shutdown"):
+        if event not in seen:
+            await hear()
+        if f"{event}.failed" in seen:
+            return
+        if f"{event}.complete" not in seen:
+            await say({"type": f"{event}.complete"})

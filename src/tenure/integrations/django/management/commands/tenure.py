@@ -1,0 +1,26 @@
+"""``manage.py tenure``."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from tenure.core.errors import CoordinationError
+from tenure.integrations.django import _project
+
+
+class Command(BaseCommand):
+    help = "Do the project's background work (work), or run a command of tenure with the project's setting (jobs, web, leases, …)."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("args", nargs=argparse.REMAINDER, metavar="COMMAND", help="'help' lists the commands")
+
+    def handle(self, *words: str, **options: Any) -> None:
+        try:
+            status = _project._command(words, "manage.py tenure")
+        except CoordinationError as error:
+            raise CommandError(str(error)) from error
+        if status:
+            raise SystemExit(status)

@@ -1,0 +1,94 @@
+"""Flask: jobs, schedules and leaders in an extension."""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager
+from typing import Any
+
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime.extras import extra
+from tenure.integrations._environment import Settings, checked
+from tenure.integrations._threaded import ThreadedApplication
+
+with extra("flask"):
+    import click
+    from flask import Flask
+
+__all__ = ["Tenure"]
+
+
+class Tenure(ThreadedApplication):
+    """The background work of a Flask application. Declare it with ``job``, ``scheduled`` and ``leader``.
+
+    Your functions run in an application context. They run where you call ``start``, and in ``flask tenure work``.
+    ``app.config["TENURE"]`` says where to connect, such as ``{"CONNECT": "redis://cache"}``. Without it, ``TENURE_CONNECT`` counts.
+
+    Args:
+        app: None if your factory calls ``init_app``.
+    """
+
+    def __init__(self, app: Flask | None = None) -> None:
+        super().__init__()
+        self._given: Flask | None = None
+        if app is not None:
+            self.init_app(app)
+
+    def init_app(self, app: Flask) -> None:
+        """Belong to ``app`` from now on, and give it the command ``flask tenure``. This starts nothing."""
+        self._disconnect()
+        self._given = app
+        app.extensions["tenure"] = self
+
+        def command(words: tuple[str, ...]) -> None:
+            """Do the background work (work), or run a command of tenure (jobs, web, …)."""
+            try:
+                status = self._command(words, "flask tenure")
+            except CoordinationError as error:
+                raise click.ClickException(str(error)) from error
+            raise SystemExit(status)
+
+        app.cli.add_command(
+            click.Command(
+                "tenure",
+                callback=command,
+                help=command.__doc__,
+                params=[click.Argument(["words"], nargs=-1, type=click.UNPROCESSED)],
+                add_help_option=False,
+                context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
+            )
+        )
+
+    def start(self) -> None:
+        """Do the work in this web server's workers. Call it in ``wsgi.py``, which your tests do not import.
+
+        The master process of gunicorn or uWSGI starts nothing. A worker that exits waits for the functions that run.
+        Under the ``flask`` command, the work starts with the first request. So ``flask shell`` and ``flask db upgrade`` never start it.
+
+        Raises:
+            UsageError: a bad or missing setting, or there is no application yet.
+        """
+        if os.environ.get("FLASK_RUN_FROM_CLI") != "true":
+            self._start_in_each_worker()
+            return
+        app: Any = self._app
+        answer = app.wsgi_app
+
+        def start_and_answer(*request: object) -> object:
+            self._start()
+            return answer(*request)
+
+        app.wsgi_app = start_and_answer
+
+    @property
+    def _app(self) -> Flask:
+        if self._given is None:
+            raise UsageError("this Tenure has no application yet", "call init_app(app) first")
+        return self._given
+
+    def _settings(self) -> Settings:
+        return checked(self._app.config.get("TENURE", {}))
+
+    def _around(self) -> AbstractContextManager[object]:
+        context: AbstractContextManager[object] = self._app.app_context()
+        return context

@@ -1,0 +1,207 @@
+"""The three decorators that all web frameworks share, in one process. Starlette's ``Tenure`` stands for all."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.integrations import _leader
+from tenure.testing import JobDriver, eventually
+from tests.support_cluster import NodeGroup, free_ports
+
+pytest.importorskip("starlette")
+
+from tenure.integrations.starlette import Tenure
+
+
+@pytest.fixture(autouse=True)
+def no_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TENURE_CONNECT", raising=False)
+    monkeypatch.setattr(_leader, "PAUSE_S", 0.01)
+
+
+def during_lifespan(jobs: Tenure, *steps: Callable[[], object]) -> None:
+    """Wait on a thread until each step has returned something true."""
+
+    async def main() -> None:
+        async with jobs.lifespan():
+            for step in steps:
+                await asyncio.to_thread(eventually, step, 20.0)
+
+    asyncio.run(main())
+
+
+async def idle() -> None:
+    """It only leads."""
+
+
+def test_declaring_opens_nothing_and_nothing_falls_back_to_local() -> None:
+    before, jobs = set(threading.enumerate()), Tenure()
+    jobs.job("a", every=1)(lambda run: None)
+    jobs.scheduled("b", every=1)(lambda due: None)
+    jobs.leader("c")(idle)
+    jobs.page(insecure=True)
+    assert set(threading.enumerate()) <= before
+    with pytest.raises(tenure.UsageError, match="TENURE_CONNECT is not set"):
+        during_lifespan(jobs)
+
+
+@pytest.mark.parametrize("target", ["local", "sqlite:///tenure.db"])
+def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    jobs, ran = Tenure(target, namespace="shop"), set()
+
+    def note(*_: object) -> None:
+        lease = tenure.assert_leader()
+        ran.add((lease.name.removeprefix("job/").partition("/")[0], lease.lease_time, isinstance(lease, tenure.Lease)))
+
+    async def note_async(*_: object) -> None:
+        note()
+
+    for name, function in (("def", note), ("async", note_async)):
+        jobs.job(f"job-{name}", every=2, catch_up="latest", each=lambda run, after: [] if after else [1])(function)
+        assert jobs.scheduled(f"scheduled-{name}", every=1)(function) is function
+        assert jobs.leader(f"leader-{name}")(function) is function
+    expected = {(f"{kind}-{name}", 10, name == "def") for kind in ("job", "scheduled", "leader") for name in ("def", "async")}
+    for _ in range(2):
+        ran.clear()
+        during_lifespan(jobs, lambda: len(ran) >= 6)
+        assert ran == expected
+
+
+def test_job_can_be_run_and_driven_after_a_lifespan() -> None:
+    jobs, seen = Tenure("local"), []
+    job = jobs.job("loop", each=lambda run, after: [] if after else [1, 2])(lambda run, item: seen.append(item))
+    during_lifespan(jobs)
+    assert job.run("a").state == "done"
+    jobs.coordinator.close()
+    with JobDriver(job) as driver:
+        assert driver.run("a").state == "done"
+    assert seen == [1, 2, 1, 2]
+
+
+def test_plain_each_of_an_async_job_does_not_block_the_loop() -> None:
+    threads = []
+
+    def each(run: object, after: object) -> Iterator[int]:
+        threads.append(threading.current_thread())
+        yield from () if after else (1,)
+
+    async def work(run: object, item: int) -> None:
+        threads.append(threading.current_thread())
+
+    with JobDriver(Tenure().job("loop", each=each)(work)) as driver:
+        assert driver.run("a").state == "done"
+    assert [thread is threading.current_thread() for thread in threads] == [False, True, False]
+
+
+def test_application_starts_and_stops_although_its_store_is_down() -> None:
+    pytest.importorskip("psycopg")
+    jobs = Tenure(f"postgresql://127.0.0.1:{free_ports(1)[0]}/shop")
+    jobs.job("a", every=3600)(lambda run: None)
+    jobs.leader("b")(idle)
+    during_lifespan(jobs)
+
+
+def test_function_opens_an_embedded_node_in_the_lifespan() -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    jobs = Tenure(lambda: tenure.join(address, single=True, ephemeral=True))
+    jobs.leader("prices")(idle)
+    for _ in range(2):
+        during_lifespan(jobs, lambda: jobs.coordinator.state("prices").leader)
+
+
+def test_plain_leader_is_told_to_stop_and_keeps_its_name_until_it_has(tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    jobs, seen = Tenure(tenure_group.endpoints), []
+    # The page's admin must be able to revoke.
+    jobs.page(admin_password="secret")
+
+    @jobs.leader("told")
+    def work(stop: threading.Event) -> None:
+        token = tenure.assert_leader().token
+        seen.append("began")
+        stop.wait()
+        threading.Event().wait(0.1)
+        holder = jobs.coordinator.state("told", consistent=True).leader
+        seen.append("ended" if holder is not None and holder.token == token else "too late")
+
+    during_lifespan(jobs, lambda: seen, lambda: jobs.coordinator.revoke("told"), lambda: len(seen) == 3)
+    assert seen == ["began", "ended"] * 2
+
+
+def test_leader_that_returns_keeps_its_name() -> None:
+    jobs, returned = Tenure("local"), threading.Event()
+    jobs.leader("prices")(lambda stop: returned.set())
+    during_lifespan(jobs, returned.is_set, lambda: jobs.coordinator.acquire("prices", wait_time=0.3) is None)
+
+
+def test_work_that_awaited_something_cancelled_begins_again() -> None:
+    jobs, calls = Tenure("local"), []
+
+    @jobs.leader("prices")
+    async def work() -> None:
+        calls.append(1)
+        if len(calls) == 1:
+            broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            broken.cancel()
+            await broken
+
+    during_lifespan(jobs, lambda: len(calls) == 2)
+
+
+def test_the_lease_carries_the_url_also_with_options() -> None:
+    jobs = Tenure("local", url="http://web-1")
+    jobs.leader("prices", lease_time=3)(idle)
+    during_lifespan(jobs, lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 3)])
+
+
+@pytest.mark.shows("J9")
+def test_pause_after_failed_work_grows(caplog: pytest.LogCaptureFixture) -> None:
+    jobs, errors, ended = Tenure("local"), [OSError(), SystemExit(), OSError()], threading.Event()
+
+    @jobs.leader("prices")
+    def work(stop: threading.Event) -> None:
+        if errors:
+            raise errors.pop()
+        ended.set()
+
+    during_lifespan(jobs, ended.is_set)
+    assert [line.rpartition("=")[2] for line in caplog.messages if "work_raised" in line] == ["0.01", "0.02", "0.04"]
+
+
+def generator(*_: object) -> Iterator[None]:
+    yield
+
+
+async def async_generator(*_: object) -> AsyncIterator[None]:
+    yield
+
+
+MISTAKES: dict[str, Callable[[Any], object]] = {
+    "no-name": lambda jobs: jobs.job(idle),
+    "empty-name": lambda jobs: jobs.leader(""),
+    "text": lambda jobs: jobs.leader("a")("refresh"),
+    "no-stop": lambda jobs: jobs.leader("a")(lambda: None),
+    "no-times": lambda jobs: jobs.scheduled("a")(print),
+    "async-each": lambda jobs: jobs.job("a", each=idle)(print),
+    "generator-job": lambda jobs: jobs.job("a")(generator),
+    "generator-schedule": lambda jobs: jobs.scheduled("a", every=1)(async_generator),
+    "generator-leader": lambda jobs: jobs.leader("a")(generator),
+    "twice": lambda jobs: (jobs.leader("a")(idle), jobs.job("a")(print)),
+    "late": lambda jobs: during_lifespan(jobs, lambda: jobs.leader("a")(idle)),
+    "two-lifespans": lambda jobs: during_lifespan(jobs, lambda: during_lifespan(jobs)),
+    "async-opener": lambda jobs: during_lifespan(type(jobs)(idle)),
+}
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_work_that_could_never_run_is_refused(name: str) -> None:
+    with pytest.raises(tenure.UsageError):
+        MISTAKES[name](Tenure("local"))

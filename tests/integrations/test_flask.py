@@ -1,0 +1,64 @@
+"""The application of docs/integrations/flask.md under gunicorn and under the ``flask`` command."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.docs.markdown import examples, typed
+from tests.integrations.support import Servers, stand_ins
+from tests.support import eventually
+from tests.support_cluster import free_ports
+from tests.testing.support_plugin import run_pytest
+
+pytest.importorskip("flask")
+httpx = pytest.importorskip("httpx")
+
+FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()}
+QUICK = {**FILES, "shop.py": stand_ins(FILES["shop.py"]).replace('leader("prices")', 'leader("prices", lease_time=3)')}
+
+
+def sign_up(port: int) -> bool:
+    try:
+        return bool(httpx.post(f"http://127.0.0.1:{port}/users/ada", timeout=10).status_code == 200)
+    except httpx.HTTPError:
+        return False
+
+
+def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: Path) -> None:
+    port = free_ports(1)[0]
+    with Servers(tmp_path, QUICK) as servers:
+        line = typed("docs/integrations/flask.md", "gunicorn wsgi")
+        master = servers.start(f"{line.strip()} --preload -b 127.0.0.1:{port}")
+        (first,) = servers.leaders()
+        os.kill(first, signal.SIGKILL)
+        assert all(sign_up(port) for _ in range(3))
+        (second,) = servers.leaders()
+        assert len({master.pid, first, second}) == 3
+        servers.wait_for("shop welcomes ada")
+        assert servers.stop() == [0]
+        assert servers.log().count("welcomes") == 1
+        assert "Traceback" not in servers.log()
+
+
+def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -> None:
+    port = free_ports(1)[0]
+    with Servers(tmp_path, QUICK, TENURE_CONNECT="sqlite:///tenure.db") as servers:
+        servers.run("flask routes")
+        assert not (tmp_path / "tenure.db").exists()
+        worker = servers.start("flask --app shop tenure work")
+        assert servers.leaders() == {worker.pid}
+        assert "cleanup" in servers.run("flask --app shop tenure jobs list --json")
+        assert servers.stop() == [0]
+        server = servers.start(f"flask run --port {port}")
+        eventually(lambda: sign_up(port), 30.0, "it serves")
+        assert servers.leaders() == {server.pid}
+
+
+def test_unit_tests_of_the_page_pass_without_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TENURE_CONNECT", raising=False)
+    result = run_pytest(tmp_path, FILES)
+    assert "3 passed" in result.stdout, result.stdout + result.stderr
