@@ -50,7 +50,8 @@ def test_page_shows_leases_and_promises(url: str) -> None:
     with tenure.connect() as coordinator, serving(coordinator) as address, tenure.LeaderElector(coordinator).leading("job"):
         assert httpx.get(f"{address}/readyz").json() == {"ready": True}
         overview = httpx.get(f"{address}/api/overview", auth=VIEWER).json()
-        assert (overview["store"], overview["leases"], overview["promises"]) == ("sqlite", 1, coordinator.promises.sentences())
+        assert (overview["store"], overview["promises"]) == ("sqlite", coordinator.promises.sentences())
+        assert httpx.get(f"{address}/api/leases", auth=VIEWER).json()["total"] == 1
         assert len(httpx.get(f"{address}/api/name?name=job", auth=VIEWER).json()["history"]) == 1
 
 

@@ -12,7 +12,7 @@ import subprocess
 import threading
 import urllib.parse
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,17 +23,21 @@ import pytest
 import tenure
 import tenure.observe
 from tenure.cluster import metrics
+from tenure.core.jobs.registry import About
+from tenure.core.jobs.runs import encode
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
-from tests.docs.markdown import anchors, typed
+from tests.docs.markdown import anchors
 from tests.faults.support_machine import small_disk
 from tests.house import ROOT, read
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.system.support_metrics import MeteredGroup, fetch
 
-RULES = "monitoring/alerts.yml"
+RULES, JOB_RULES = "monitoring/alerts.yml", "monitoring/job_alerts.yml"
 DASHBOARD = json.loads(read("monitoring/dashboard.json"))
-QUERIES = [target["expr"].replace("$job", "tenure") for panel in DASHBOARD["panels"] for target in panel["targets"]]
+EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
+QUERIES = [query.replace("$job", "tenure") for query in EXPRESSIONS if "$page" not in query]
+JOB_QUERIES = [query.replace("$page", "tenure-jobs") for query in EXPRESSIONS if "$page" in query]
 
 SLOW_SYNC = """
 #include <sys/syscall.h>
@@ -54,8 +58,8 @@ def needs(program: str, package: str = "prometheus") -> str:
 
 
 def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
-    rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", read(RULES), re.DOTALL)
-    assert len(rules) == 9
+    rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
+    assert len(rules) == 16
     for name, rule in rules:
         page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
         assert anchor == name.lower()
@@ -67,12 +71,22 @@ def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
     served |= {f"{name}_total" for name in COUNTERS} | {f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")}
-    used = set(re.findall(r"\btenure_(\w+)", "\n".join([*re.findall(r"expr:.*|^ {10}\S.*", read(RULES), re.MULTILINE), *QUERIES])))
+    pytest.importorskip("starlette")
+    from tenure.web.answers import gauges
+
+    of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
+    assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE))
+    served |= of_jobs
+    rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(JOB_RULES), re.MULTILINE)
+    used = set(re.findall(r"\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
     assert len(used) > 10
     assert used <= served
 
 
-@pytest.mark.parametrize("command", [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]])
+@pytest.mark.parametrize(
+    "command",
+    [["check", "rules", "alerts.yml", "job_alerts.yml"], ["test", "rules", "alerts_test.yml", "job_alerts_test.yml"]],
+)
 def test_promtool_accepts_the_rules(command: list[str]) -> None:
     result = subprocess.run(
         [needs("promtool"), *command], cwd=ROOT / "monitoring", capture_output=True, text=True, timeout=60, check=False
@@ -101,11 +115,16 @@ class Prometheus:
         return {(each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", "")) for each in found}
 
 
+def _scrape_config(job: str) -> str:
+    (found,) = re.findall(rf"scrape_configs:\n  - job_name: {job}\n[^`]*", read("docs/monitoring.md"))
+    return str(found)
+
+
 @contextmanager
-def prometheus(directory: Path, targets: list[str], rules: str = read(RULES)) -> Iterator[Prometheus]:
+def prometheus(directory: Path, targets: list[str], rules: str = read(RULES), job: str = "tenure") -> Iterator[Prometheus]:
     (port,) = free_ports(1)
     config = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yml]\n"
-    scrapes = re.sub(r"\[.*\]", json.dumps(targets), typed("docs/monitoring.md", "scrape_configs"))
+    scrapes = re.sub(r"\[.*\]", json.dumps(targets), _scrape_config(job))
     (directory / "alerts.yml").write_text(rules)
     (directory / "prometheus.yml").write_text(config + scrapes)
     command = [needs("prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
@@ -196,3 +215,21 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
                     eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
                 finally:
                     over.set()
+
+
+@pytest.mark.long
+def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
+    needs("prometheus")
+    from tests.web.support import serving
+    from tests.web.support_shop import shop
+
+    with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
+        # Nobody has run it since 1970.
+        coordinator.records.put("job/about/lost", encode(About("lost", "schedule", "every 60 s", 60_000, since=1.0)))
+        address = page.enter_context(serving(coordinator)).removeprefix("http://")
+        with prometheus(tmp_path, [address], read(JOB_RULES), "tenure-jobs") as server:
+            expected = {("TenureJobFailed", "exchange-rates"), ("TenureJobInDoubt", "receipts"), ("TenureJobDidNotRun", "lost")}
+            eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
+            assert all(map(server.query, JOB_QUERIES))
+            page.close()
+            eventually(lambda: server.alerts() == {("TenureJobsUnknown", "")}, 60.0, "the page is gone")

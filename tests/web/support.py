@@ -14,22 +14,25 @@ from tests.support_cluster import free_ports
 
 uvicorn = pytest.importorskip("uvicorn")
 
-VIEWER, ADMIN = ("viewer", "may look"), ("admin", "may act")
+VIEWER, ADMIN = ("viewer", "look"), ("admin", "may act")
 
 
 @contextmanager
-def serving(coordinator: tenure.Coordinator) -> Iterator[str]:
-    """The application of ``coordinator``; yields its address."""
+def serving(coordinator: tenure.Coordinator, prefix: str = "") -> Iterator[str]:
+    """The application of ``coordinator``; yields its address. With a ``prefix``, FastAPI mounts it there."""
     from tenure.web import app
 
     port = free_ports(1)[0]
     web = app(coordinator, viewer_password=VIEWER[1], admin_password=ADMIN[1])
+    if prefix:
+        web, mounted = pytest.importorskip("fastapi").FastAPI(), web
+        web.mount(prefix, mounted)
     server = uvicorn.Server(uvicorn.Config(web, port=port, log_level="warning", timeout_graceful_shutdown=1))
     thread = threading.Thread(target=server.run)
     thread.start()
     try:
         eventually(lambda: server.started, 20.0, "it serves")
-        yield f"http://127.0.0.1:{port}"
+        yield f"http://127.0.0.1:{port}{prefix}"
     finally:
         server.should_exit = True
         thread.join()

@@ -37,7 +37,7 @@ def url(admin: tenure.Coordinator) -> Iterator[str]:
 def test_everything_but_health_needs_a_password(url: str) -> None:
     assert httpx.get(f"{url}/healthz").json() == {"alive": True}
     assert httpx.get(f"{url}/readyz").json() == {"ready": True}
-    for path in ("/", "/page.js", "/metrics", "/api/overview", "/api/leases", "/api/events"):
+    for path in ("/", "/page.js", "/metrics", "/api/overview", "/api/leases", "/api/jobs", "/api/job", "/api/events"):
         for auth in (None, ("viewer", "wrong"), ("viewer", ADMIN[1]), ("nobody", "")):
             assert httpx.get(url + path, auth=auth).status_code == 401, (path, auth)
     assert httpx.get(url, headers={"Authorization": b"Basic \xe9"}).status_code == 401
@@ -156,6 +156,7 @@ def test_an_outage_is_an_answer() -> None:
         failed = httpx.get(f"{url}/api/leases", auth=VIEWER)
         assert failed.status_code == 503
         assert failed.json()["applied"] == "no"
+        assert "\ntenure_jobs_readable 0\n" in httpx.get(f"{url}/metrics", auth=VIEWER, timeout=30).text
         eventually(lambda: httpx.get(f"{url}/healthz").status_code == 200, 5.0)
 
 
@@ -163,12 +164,12 @@ def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenur
     job = tenure.job(admin, "web-mail", options=tenure.JobOptions(tries=1))(lambda run: run.step("send", lambda key: 1 / 0))
     job.run("a")
 
-    def stuck() -> list[Any]:
-        return [run for run in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["stuck"] if run["job"] == "web-mail"]
+    def troubles() -> list[Any]:
+        return [each for each in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["troubles"] if each["job"]["name"] == "web-mail"]
 
-    eventually(stuck, 20)
-    assert 'tenure_job_runs{name="web-mail",state="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
-    answer = {"verb": "resolve", "name": "web-mail", "id": "a", "done": True, "token": stuck()[0]["doubt"]["token"]}
+    eventually(troubles, 20)
+    assert 'tenure_job_trouble{name="web-mail",kind="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
+    answer = {"verb": "resolve", "name": "web-mail", "id": "a", "done": True, "token": troubles()[0]["run"]["steps"][0]["token"]}
     for auth, changes, status in ((VIEWER, {}, 401), (ADMIN, {"token": 1}, 400), (ADMIN, {"verb": "names"}, 400), (ADMIN, {}, 200)):
         assert httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTS).status_code == status
     assert job.run("a").state == "done"

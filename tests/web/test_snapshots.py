@@ -18,7 +18,7 @@ def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again
 
     class Slow:
         blocking = SimpleNamespace(monotonic=lambda: now_s)
-        promises = SimpleNamespace(raft_group=True)
+        promises = SimpleNamespace(raft_group=True, poll_interval=0)
         asked = 0
 
         async def status(self, *, timeout: float) -> int:

@@ -1,4 +1,4 @@
-"""``tenure web``: serve the web application for a raft group that runs elsewhere."""
+"""``tenure web``: serve the web application for a raft group or a store."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tenure.web.application import app
 from tenure.web.server import serve
 
 DESCRIPTION = """
-Serve a page that shows the members of the raft group, who holds what, and the history of each name. With an admin password the page can
-also revoke leases and move the raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
+Serve a page that says whether your jobs ran, and who holds which lease. With an admin password the page can also steer jobs, answer
+doubts, revoke leases and move the raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
 """
 EXAMPLE = """
 examples:

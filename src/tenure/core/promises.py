@@ -50,7 +50,15 @@ class Promises:
     warnings: tuple[str, ...] = ()
 
     def sentences(self) -> list[str]:
-        """What holds on a store, for people."""
+        """What holds, for people."""
+        if self.raft_group:
+            return [
+                "Leases are granted while a majority of the members works together.",
+                "Records survive the loss of a minority of the members.",
+                "Waiting callers are served in order, without polling.",
+                "Leases expire by cluster time. No wall clock is compared.",
+                "Tokens and events are ordered across all names.",
+            ]
         return [
             f"A loss of data is noticed. Nothing is granted for {self.grace:g} s after it, and an outage of that length ends all leases."
             if self.grace

@@ -1,4 +1,4 @@
-"""One ASGI application that shows the raft group and its leases: a page, a JSON interface, health and metrics."""
+"""One ASGI application that shows jobs, leases, and the raft group or store: a page, a JSON interface, health and metrics."""
 
 from tenure.web.application import app
 

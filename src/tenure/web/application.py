@@ -17,27 +17,31 @@ from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
-from tenure.web.jobs import gauges, overview
+from tenure.web.answers import details, gauges, overview
 from tenure.web.snapshots import Snapshots
+from tenure.web.words import without_passwords
 
 with extra("web"):
     from starlette.applications import Starlette
     from starlette.exceptions import HTTPException
     from starlette.requests import ClientDisconnect, Request
-    from starlette.responses import JSONResponse, RedirectResponse, Response, StreamingResponse
+    from starlette.responses import RedirectResponse, Response, StreamingResponse
     from starlette.routing import Route
 
 Role: TypeAlias = Literal["viewer", "admin"]
 
-ROWS_MAX: Final = 500
+ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
+# If reading the jobs takes longer than a scrape can wait, a picture of this age will do.
+SCRAPED_AGE_S: Final = 120.0
 _SCORERS: Final[dict[str, Scorer]] = {
     "weight": WeightScorer(),
     "success_rate": SuccessRateScorer(),
     "recent_success": RecentSuccessScorer(),
     "idle_time": IdleTimeScorer(),
 }
-_PAGE: Final = {"": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
+_SCRIPTS: Final = ("page.kit.js", "page.jobs.js", "page.leases.js", "page.js")
+_PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -61,7 +65,7 @@ def app(
     Args:
         coordinator: to revoke and transfer, one that was opened with ``role="admin"``.
         viewer_password: for who may look. None: only the admin may.
-        admin_password: for who may also revoke, drain and transfer. None: nobody may.
+        admin_password: for who may also steer jobs, revoke, drain and transfer. None: nobody may.
         insecure: let everybody look without a password.
 
     Raises:
@@ -88,6 +92,7 @@ class _Application:
             Route("/readyz", self._ready),
             Route("/metrics", look(self._metrics)),
             Route("/api/jobs", look(self._jobs)),
+            Route("/api/job", look(self._job)),
             Route("/api/overview", look(self._overview)),
             Route("/api/leases", look(self._leases)),
             Route("/api/name", look(self._name)),
@@ -137,28 +142,38 @@ class _Application:
     async def _ready(self, request: Request) -> Response:
         try:
             status = await self._snapshots.status()
-            ready = await self._coordinator.ready(timeout=TIMEOUT_S) if status is None else status.has_quorum
+            ready = await self._snapshots.ready.get() if status is None else status.has_quorum
         except CoordinationError:
             ready = False
-        return JSONResponse({"ready": ready}, 200 if ready else 503)
+        return _json({"ready": ready}, 200 if ready else 503)
 
     async def _overview(self, request: Request) -> Response:
         status = await self._snapshots.status()
-        leases = await self._snapshots.leases() if status is None or status.has_quorum else []
-        holders = {lease.node_id for lease in leases}
+        ready = await self._snapshots.ready.get() if status is None else status.has_quorum
         promises = self._coordinator.promises
-        where = {"store": promises.store, "promises": promises.sentences()} if status is None else {"status": plain(status)}
-        return JSONResponse({"role": request.state.role, "leases": len(leases), "holders": len(holders), **where})
+        where = {"promises": promises.sentences(), "status": plain(status)}
+        return _json({"role": request.state.role, "ready": ready, "store": promises.store, "can": plain(promises), **where})
 
     async def _leases(self, request: Request) -> Response:
         """Leases whose name or holder contains every word of ``search``."""
         words = request.query_params.get("search", "").lower().split()
-        leases = await self._snapshots.leases()
+        leases = await self._snapshots.leases.get()
         found = [lease for lease in leases if all(word in f"{lease.name} {lease.node_id}".lower() for word in words)]
-        return JSONResponse({"total": len(leases), "found": len(found), "age": self._snapshots.age_s(), "leases": plain(found[:ROWS_MAX])})
+        rows = [{**plain(lease), "worker_version": lease.worker_version} for lease in found[:ROWS_MAX]]
+        counts = {"total": len(leases), "holders": len({lease.node_id for lease in leases}), "found": len(found)}
+        return _json({**counts, "age": self._snapshots.leases.age_s(), "leases": rows})
 
     async def _jobs(self, request: Request) -> Response:
-        return JSONResponse(overview(*await self._snapshots.jobs()))
+        now, jobs = await self._snapshots.jobs.get()
+        found = overview(jobs, request.query_params.get("search", ""), request.query_params.get("show", "all"))
+        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **found})
+
+    async def _job(self, request: Request) -> Response:
+        now, jobs = await self._snapshots.jobs.get()
+        name = request.query_params.get("name", "")
+        if (job := next((each for each in jobs if each.name == name), None)) is None:
+            return _json({"error": f"No job is registered as “{name}”."}, 404)
+        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, request.query_params.get("run"))})
 
     async def _metrics(self, request: Request) -> Response:
         try:
@@ -166,11 +181,15 @@ class _Application:
                 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
         except ImportError as error:
             raise HTTPException(501, str(error)) from None
-        of_jobs = ""
+        picture, found = self._snapshots.jobs, None
         # In an outage, the metrics of this process matter most.
-        with contextlib.suppress(CoordinationError, asyncio.TimeoutError):
-            of_jobs = gauges(*await asyncio.wait_for(self._snapshots.jobs(), TIMEOUT_S))
-        return Response(generate_latest() + of_jobs.encode(), media_type=CONTENT_TYPE_LATEST)
+        with contextlib.suppress(CoordinationError):
+            try:
+                found = await asyncio.wait_for(picture.get(), TIMEOUT_S)
+            except asyncio.TimeoutError:
+                found = picture.last if picture.age_s() < SCRAPED_AGE_S else None
+        of_jobs = gauges(None if found is None else found[1])
+        return Response(generate_latest() + of_jobs.encode(errors="replace"), media_type=CONTENT_TYPE_LATEST)
 
     async def _name(self, request: Request) -> Response:
         """One name: who holds it, who held it, who waits, who are its candidates."""
@@ -182,7 +201,7 @@ class _Application:
             {**plain(info), "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()}}
             for info in candidates
         ]
-        return JSONResponse({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
+        return _json({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
 
     async def _events(self, request: Request) -> Response:
         """Events as they happen, as a stream for ``EventSource``. ``?after=N`` begins after the event N."""
@@ -207,7 +226,7 @@ class _Application:
     async def _drain(self, request: Request) -> Response:
         """Revoke whatever one holder has, before its machine is stopped."""
         asked = await _body(request, node_id=str)
-        leases = await self._snapshots.leases(fresh=True)
+        leases = await self._snapshots.leases.get(fresh=True)
         return await self._revoke_leases([(each.name, each.token) for each in leases if each.node_id == asked["node_id"]], force=False)
 
     async def _revoke_leases(self, leases: list[tuple[str, int]], *, force: bool) -> Response:
@@ -219,28 +238,34 @@ class _Application:
                 if leader.token == token:
                     revoked += await self._coordinator.revoke(name, leader.slot, force=force, timeout=TIMEOUT_S)
                     free_in = max(free_in, leader.expires_in)
-        return JSONResponse({"revoked": revoked, "free_in": 0 if force else free_in})
+        self._snapshots.leases.expire()
+        return _json({"revoked": revoked, "free_in": 0 if force else free_in})
 
     async def _steer(self, request: Request) -> Response:
         """One verb of ``coordinator.jobs``. An answer to a doubt names the call that the admin has seen."""
         verbs, verb = self._coordinator.jobs, (await _body(request, verb=str))["verb"]
         if verb in ("pause", "resume", "run_now"):
             await getattr(verbs, verb)((await _body(request, name=str))["name"])
-        elif verb in ("retry", "cancel"):
+        elif verb == "retry":
             asked = await _body(request, name=str, id=str)
-            await getattr(verbs, verb)(asked["name"], asked["id"])
+            await verbs.retry(asked["name"], asked["id"], version=asked.get("version"))
+        elif verb == "cancel":
+            asked = await _body(request, name=str, id=str)
+            await verbs.cancel(asked["name"], asked["id"])
         elif verb == "resolve":
             asked = await _body(request, name=str, id=str, done=bool, token=int)
-            await verbs.resolve(asked["name"], asked["id"], done=asked["done"], token=asked["token"])
+            more = {"result": asked.get("result"), "new_key": asked.get("new_key", False)}
+            await verbs.resolve(asked["name"], asked["id"], done=asked["done"], token=asked["token"], **more)
         else:
             raise HTTPException(400, "the verb is pause, resume, run_now, retry, cancel or resolve")
-        return JSONResponse(overview(*await self._snapshots.jobs(fresh=True)))
+        self._snapshots.jobs.expire()
+        return _json({"done": verb})
 
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)
         await self._coordinator.transfer_leadership(asked["to"] or None, timeout=TIMEOUT_S * 5)
         status = await self._snapshots.status(fresh=True)
-        return JSONResponse({"leader": status and status.leader})
+        return _json({"leader": status and status.leader})
 
 
 async def _body(request: Request, **fields: type) -> dict[str, Any]:
@@ -253,8 +278,13 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
     return found
 
 
+def _json(value: object, status: int = 200) -> Response:
+    """In ASCII: an error or the id of a run may hold text that UTF-8 cannot."""
+    return Response(json.dumps(value, separators=(",", ":")), status, dict(_HEADERS), "application/json")
+
+
 async def _alive(request: Request) -> Response:
-    return JSONResponse({"alive": True})
+    return _json({"alive": True})
 
 
 def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:
@@ -270,4 +300,4 @@ def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:
 async def _failed(request: Request, error: Exception) -> Response:
     assert isinstance(error, CoordinationError)
     status = 503 if isinstance(error, Unavailable) else 504 if isinstance(error, Indeterminate) else 400
-    return JSONResponse({"error": error.detail, "hint": error.hint, "applied": error.applied}, status, headers=dict(_HEADERS))
+    return _json({"error": without_passwords(error.detail), "hint": error.hint, "applied": error.applied}, status)

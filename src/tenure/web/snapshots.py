@@ -1,22 +1,22 @@
-"""What the raft group looked like a moment ago, read once for everybody who looks."""
+"""What the jobs, the leases and the raft group looked like a moment ago, read once for everybody who looks."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
 from tenure.core.coordinator import AsyncCoordinator
-from tenure.core.errors import UsageError
-from tenure.core.jobs.registry import JobState
-from tenure.core.jobs.runs import Doubt
 from tenure.core.values import ClusterStatus, LeaseInfo
+from tenure.web.jobs import Job, judge
+from tenure.web.reader import Reader
 
 T = TypeVar("T")
 
 LEAST_AGE_S: Final = 0.5
-# Reading the leases takes at most this part of the time, however many there are.
+# On a store, a picture lasts for this many of its poll intervals.
+POLLS: Final = 2
+# Reading the leases or the jobs takes at most this part of the time, however many there are.
 SHARE: Final = 0.1
 TIMEOUT_S: Final = 1.0
 
@@ -24,63 +24,67 @@ TIMEOUT_S: Final = 1.0
 class _Picture(Generic[T]):
     """One thing that is read again when somebody asks and it is too old. Reading takes at most the part ``share`` of the time."""
 
-    def __init__(self, clock: Callable[[], float], read: Callable[[], Awaitable[T]], share: float) -> None:
-        self._clock = clock
+    def __init__(self, coordinator: AsyncCoordinator, read: Callable[[], Awaitable[T]], share: float) -> None:
+        self._coordinator = coordinator
+        self._clock = coordinator.blocking.monotonic
         self._read = read
         self._share = share
         self._reading: asyncio.Task[T] | None = None
-        self._value: T | None = None
-        self._good_until = self.taken_at = float("-inf")
+        self.last: T | None = None
+        self._good_until = self._taken_at = self._expired_at = float("-inf")
 
-    async def get(self, *, fresh: bool) -> T:
-        if self._value is not None and not fresh and self._clock() < self._good_until:
-            return self._value
+    async def get(self, *, fresh: bool = False) -> T:
+        if self.last is not None and not fresh and self._clock() < self._good_until:
+            return self.last
         if self._reading is None or self._reading.done():
             self._reading = asyncio.create_task(self._take())
+            # Whoever has asked may be gone when it fails.
+            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(self._reading)
+
+    def expire(self) -> None:
+        """Something has changed, which a reading that is under way may not have seen."""
+        self._good_until = self._expired_at = self._clock()
+
+    def age_s(self) -> float:
+        return self._clock() - self._taken_at
 
     async def _take(self) -> T:
         began = self._clock()
-        value = await self._read()
-        self.taken_at = self._clock()
-        self._good_until = self.taken_at + max(LEAST_AGE_S, (self.taken_at - began) / self._share)
-        self._value = value
-        return value
+        self.last = await self._read()
+        self._taken_at = self._clock()
+        if began >= self._expired_at:
+            least = max(LEAST_AGE_S, POLLS * self._coordinator.promises.poll_interval)
+            self._good_until = self._taken_at + max(least, (self._taken_at - began) / self._share)
+        return self.last
 
 
 class Snapshots:
-    """Status and leases of one raft group."""
+    """The pictures of one coordinator.
+
+    Attributes:
+        leases: every live lease, by name and slot.
+        jobs: all jobs and schedules, and the time that they were judged for.
+        ready: whether a store answers.
+    """
 
     def __init__(self, coordinator: AsyncCoordinator) -> None:
         self._coordinator = coordinator
-        self._clock = coordinator.blocking.monotonic
-        self._status = _Picture(self._clock, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
-        self._jobs = _Picture(self._clock, self._read_jobs, SHARE)
-        self._leases = _Picture(self._clock, self._list, SHARE)
+        self._reader: Reader | None = None
+        self._status = _Picture(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
+        self.ready = _Picture(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
+        self.jobs = _Picture(coordinator, self._read_jobs, SHARE)
+        self.leases = _Picture(coordinator, self._list, SHARE)
 
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
         """None on a store."""
         return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
 
-    async def leases(self, *, fresh: bool = False) -> list[LeaseInfo]:
-        """Every live lease, by name and slot."""
-        return await self._leases.get(fresh=fresh)
-
-    async def jobs(self, *, fresh: bool = False) -> tuple[list[JobState], list[Doubt]]:
-        """All jobs and schedules, and the calls that may have happened twice."""
-        return await self._jobs.get(fresh=fresh)
-
-    async def _read_jobs(self) -> tuple[list[JobState], list[Doubt]]:
-        jobs, found = self._coordinator.jobs, []
-        for name in await jobs.names():
-            # Any client can write anything into a record.
-            with contextlib.suppress(UsageError):
-                found.append(await jobs.state(name))
-        return found, await jobs.twice()
-
-    def age_s(self) -> float:
-        """How old the list of leases is."""
-        return self._clock() - self._leases.taken_at
+    async def _read_jobs(self) -> tuple[float, list[Job]]:
+        self._reader = self._reader or Reader(self._coordinator)
+        now, found = await self._reader.read()
+        # The event loop may be that of the user's application.
+        return now, await asyncio.to_thread(judge, now, found)
 
     async def _list(self) -> list[LeaseInfo]:
         return [lease async for lease in self._coordinator.leases()]

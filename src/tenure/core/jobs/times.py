@@ -79,6 +79,10 @@ class Cron:
             found = later
         return found
 
+    def words(self) -> str:
+        """Such as "At 02:00 every day"."""
+        return str(self._make(self._expression, moment(0, self._zone)).explain())
+
 
 def _ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)

@@ -1,0 +1,152 @@
+"use strict";
+// What all tabs use. Texts are set as text, never as HTML: they come from others.
+const get = (id) => document.getElementById(id);
+const SVG_TAGS = new Set(["svg", "path", "rect", "circle", "title"]);
+const HANDLERS = ["onclick", "oninput", "onkeydown"];
+const app = { admin: false, now: 0 };
+
+// h("p.soft", { title: "…" }, "text", child). Children that are false, null or undefined are left out.
+function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const made = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  if (classes.length) made.setAttribute("class", classes.join(" "));
+  const attributes = children[0]?.constructor === Object ? children.shift() : {};
+  for (const [name, value] of Object.entries(attributes)) {
+    if (HANDLERS.includes(name)) made[name] = value;
+    else if (given(value)) made.setAttribute(name, value);
+  }
+  made.append(...children.flat(3).filter(given));
+  return made;
+}
+
+function given(value) {
+  return value !== false && value !== null && value !== undefined;
+}
+
+// Make the children of `parent` like `wanted`. Nodes that stay keep the focus, the selection and the scroll position.
+function show(parent, wanted) {
+  const key = (node) => `${node.nodeName} ${node.dataset?.key ?? node.id ?? ""}`;
+  const spare = new Map();
+  for (const node of parent.childNodes) spare.has(key(node)) ? spare.get(key(node)).push(node) : spare.set(key(node), [node]);
+  const nodes = wanted.flat(3).filter(given).map((node) => {
+    const old = spare.get(key(node))?.shift();
+    if (old) update(old, node);
+    return old || node;
+  });
+  for (const left of spare.values()) for (const node of left) node.remove();
+  let next = parent.firstChild;
+  for (const node of nodes) node === next ? (next = next.nextSibling) : parent.insertBefore(node, next);
+}
+
+function update(old, node) {
+  if (node.nodeType === Node.TEXT_NODE) {
+    if (old.data !== node.data) old.data = node.data;
+    return;
+  }
+  for (const { name } of [...old.attributes]) if (!node.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  for (const name of HANDLERS) old[name] = node[name];
+  show(old, [...node.childNodes]);
+}
+
+const ICONS = {
+  check: "M5 8.2l2 2 4-4.4",
+  cross: "M5.7 5.7l4.6 4.6m0-4.6l-4.6 4.6",
+  clock: "M8 4.5V8l2.3 1.5",
+  question: "M6.2 6.3a1.85 1.85 0 1 1 2.7 1.7c-.6.3-.9.6-.9 1.2m0 2.3v0",
+  alert: "M8 4.6v4m0 2.7v0",
+  play: "M6.7 5.6v4.8L10.6 8z",
+  pause: "M6.4 5.6v4.8m3.2-4.8v4.8",
+  dash: "M5.4 8h5.2",
+};
+
+function icon(name) {
+  return h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("circle", { cx: 8, cy: 8, r: 8 }), h("path", { d: ICONS[name] }));
+}
+
+// A colour never stands alone: it comes with a sign and a word.
+const badge = ([label, tone, sign]) => h(`span.badge.${tone}`, icon(sign), label);
+const button = (label, work, kind) => h(kind ? `button.${kind}` : "button", { onclick: work, "data-key": label }, label);
+const empty = (title, ...text) => h("div.empty", h("strong", title), h("p", text));
+const number = (count) => count.toLocaleString("en");
+const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+const link = (...parts) => `#/${parts.map((part) => encodeURIComponent(String(part).toWellFormed?.() ?? part)).join("/")}`;
+const facts = (pairs) => h("dl.facts", pairs.filter(([, value]) => given(value)).map(([name, value]) => h("div", h("dt", name), h("dd", value))));
+
+function verdict(tone, sign, title, text, ...more) {
+  return h(`div.verdict.${tone}`, { id: "verdict" }, icon(sign), h("div", h("h1", title), h("p", text)), more);
+}
+
+function table(id, columns, rows) {
+  return h(`table.${id}`, h("thead", h("tr", columns.map((name) => h("th", { scope: "col" }, name)))), h("tbody", { id }, rows));
+}
+
+function searchField(id, label, onEnter) {
+  const onkeydown = (event) => { if (event.key === "Enter") onEnter?.(event.target.value.trim()); };
+  const attributes = { id, type: "search", placeholder: label, "aria-label": label, autocomplete: "off", spellcheck: "false" };
+  return h("input", { ...attributes, oninput: () => lookIn(150), onkeydown });
+}
+
+function duration(seconds) {
+  if (!given(seconds)) return "–";
+  const s = Math.max(0, seconds);
+  const two = (large, unit, small, smallUnit) => `${Math.floor(large)} ${unit}${small >= 1 && large < 10 ? ` ${Math.floor(small)} ${smallUnit}` : ""}`;
+  if (s < 0.9995) return `${Math.round(s * 1000)} ms`;
+  if (s < 10) return `${+s.toFixed(1)} s`;
+  if (s < 60) return `${Math.floor(s)} s`;
+  if (s < 3600) return two(s / 60, "min", s % 60, "s");
+  if (s < 86400) return two(s / 3600, "h", (s % 3600) / 60, "min");
+  return two(s / 86400, "d", (s % 86400) / 3600, "h");
+}
+
+const DATES = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+const date = (at) => (Number.isFinite(new Date(at * 1000).getTime()) && given(at) ? DATES.format(at * 1000) : "unknown");
+
+// "5 min ago" or "in 2 h", by the server's clock.
+function relative(at) {
+  if (!given(at)) return "–";
+  const away = Math.abs(at - app.now);
+  const span = duration(away < 60 ? Math.round(away) : away - (away % 60));
+  return h("time", { title: date(at) }, away < 1 ? "now" : at < app.now ? `${span} ago` : `in ${span}`);
+}
+
+async function ask(path, body) {
+  const options = body && { method: "POST", headers: { "X-Tenure": "1", "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  // An address that holds the password, as in http://viewer:…@host/, must not be part of a request.
+  const response = await fetch(location.origin + location.pathname + path, { ...options, signal: AbortSignal.timeout(30000) }).catch(() => {
+    throw new Error(`This page does not reach its server.${body ? " Look again whether it happened." : ""}`);
+  });
+  const answer = await response.json().catch(() => ({}));
+  if (!response.ok) {
+    const unknown = body && answer.applied === "unknown" ? " Nobody knows whether it happened: look again in a moment." : "";
+    throw Object.assign(new Error((answer.error || `The server answered ${response.status}.`) + unknown), { status: response.status });
+  }
+  return answer;
+}
+
+function tell(text) {
+  // Shown anew, it lies above an open dialog.
+  get("news").togglePopover?.(false);
+  get("news").textContent = text;
+  get("news").togglePopover?.(true);
+  clearTimeout(tell.timer);
+  tell.timer = setTimeout(() => { get("news").textContent = ""; }, 6000);
+}
+
+const checkbox = (id, text) => h("label.option", h("input", { id, type: "checkbox" }), text);
+
+// Say what it costs, and do it if the admin agrees. `work` returns what to tell.
+function confirmThen({ title, cost, verb, danger, more }, work) {
+  const dialog = get("confirm");
+  get("confirm-title").textContent = title;
+  get("confirm-text").textContent = cost;
+  get("confirm-more").replaceChildren(...(more ? [more] : []));
+  Object.assign(get("confirm-yes"), { textContent: verb, className: danger ? "danger" : "primary" });
+  dialog.returnValue = "no";
+  dialog.onclose = async () => {
+    if (dialog.returnValue !== "yes") return;
+    tell(await work().catch((error) => error.message));
+    lookIn(0);
+  };
+  dialog.showModal();
+}

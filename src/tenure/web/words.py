@@ -1,0 +1,73 @@
+"""The times of a job in words, and errors that are fit to be shown."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import re
+from datetime import timezone
+from typing import Final
+
+from tenure.core.errors import UsageError
+from tenure.core.jobs.registry import About
+from tenure.core.jobs.times import Cron
+
+_UNITS_MS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
+# How Celery and APScheduler print their times.
+_CELERY_EVERY: Final = re.compile(r"freq: ([\d.]+) (day|hour|minute|second)s?")
+_CELERY_CRON: Final = re.compile(r"crontab: (.+) \(m/h/dM/MY/d\)")
+_APSCHEDULER_EVERY: Final = re.compile(r"interval\[(?:(\d+) days?, )?(\d+):(\d+):([\d.]+)\]")
+_APSCHEDULER_FIELD: Final = re.compile(r"(\w+)='([^']*)'")
+_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE)
+# The end of a long error is cut off, perhaps within a password.
+_CUT_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:\W|$))[^\s@]+$")
+
+
+def times(about: About) -> str:
+    """Such as "Every 5 minutes". Times that have no words here come as their scheduler prints them."""
+    if about.times is None:
+        return "When submitted"
+    if about.every_ms:
+        return _every(about.every_ms)
+    if about.cron:
+        return f"{_cron(about.cron) or about.cron} ({about.zone})"
+    return _of_another_scheduler(about.times) or about.times
+
+
+def _every(ms: int) -> str:
+    unit, size = next(((unit, size) for unit, size in _UNITS_MS.items() if ms % size == 0), ("second", 1000))
+    return f"Every {unit}" if ms == size else f"Every {ms / size:.10g} {unit}s"
+
+
+@functools.lru_cache(maxsize=4096)
+def _cron(expression: str) -> str | None:
+    with contextlib.suppress(UsageError, ImportError):
+        return Cron(expression, timezone.utc).words()
+    return None
+
+
+def _of_another_scheduler(text: str) -> str | None:
+    if found := _CELERY_EVERY.fullmatch(text):
+        return _every(round(float(found[1]) * _UNITS_MS[found[2]]))
+    if found := _APSCHEDULER_EVERY.fullmatch(text):
+        return _every(round(sum(float(number or 0) * size for number, size in zip(found.groups(), _UNITS_MS.values(), strict=True))))
+    if found := _CELERY_CRON.fullmatch(text):
+        return _cron_of_both_days(found[1].split())
+    if text.startswith("cron["):
+        given = dict(_APSCHEDULER_FIELD.findall(text))
+        # APScheduler counts weekdays from Monday, and gives the fields below the given ones their first value.
+        if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(r"\d", given.get("day_of_week", "")):
+            minute, hour = given.get("minute", "0"), given.get("hour", "*" if "minute" in given else "0")
+            day = given.get("day", "1" if given.keys() == {"month"} else "*")
+            return _cron_of_both_days([minute, hour, day, given.get("month", "*"), given.get("day_of_week", "*")])
+    return None
+
+
+def _cron_of_both_days(fields: list[str]) -> str | None:
+    """Other schedulers want the day of the month and the weekday to match. For cron, one is enough."""
+    return _cron(" ".join(fields)) if "*" in fields[2::2] else None
+
+
+def without_passwords(error: str) -> str:
+    """An error may quote the URL of a database."""
+    return _CUT_PASSWORD.sub(r"\1***", _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", error))

@@ -1,0 +1,69 @@
+"""A person in front of the page. With ``SCREENSHOTS=DIRECTORY`` the tests write their pictures there."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from tests.support import eventually
+
+WITHIN_S = 30.0
+# Only the uppermost dialog can be used.
+PRESS = """
+    const [label, near] = arguments;
+    const top = document.querySelector("#confirm[open]") || document.querySelector("dialog[open]") || document;
+    const fits = (each) => each.innerText.trim() === label && (each.closest("li, tr") || each).innerText.includes(near);
+    const found = [...top.querySelectorAll("button, a")].find(fits);
+    found?.click();
+    return Boolean(found);
+"""
+FRAMES = """
+    const done = arguments[0], took = [];
+    let last;
+    function frame(now) { took.push(now - last); last = now; took.length < 180 ? requestAnimationFrame(frame) : done(took) }
+    requestAnimationFrame(now => { last = now; requestAnimationFrame(frame) });
+"""
+
+
+class Browser:
+    def __init__(self, driver: Any) -> None:
+        self.driver = driver
+
+    def screen(self, width: int = 1280, height: int = 800, *, dark: bool = False) -> None:
+        size = {"width": width, "height": height, "deviceScaleFactor": 1.5 if os.environ.get("SCREENSHOTS") else 1, "mobile": False}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
+        self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
+
+    def open(self, url: str, user: tuple[str, str]) -> None:
+        self.driver.get(url.replace("http://", f"http://{user[0]}:{user[1].replace(' ', '%20')}@"))
+
+    def run(self, script: str, *arguments: object) -> Any:
+        return self.driver.execute_script(script, *arguments)
+
+    def text(self, where: str) -> str:
+        """What is shown now in the first element that matches, with single spaces."""
+        return " ".join(self.run("return document.querySelector(arguments[0])?.innerText ?? ''", where).split())
+
+    def sees(self, where: str, *texts: str) -> None:
+        try:
+            eventually(lambda: all(text in self.text(where) for text in texts), WITHIN_S)
+        except AssertionError:
+            raise AssertionError(f"{texts} not in {self.text(where)!r}; the page says {self.text('#outage')!r}") from None
+
+    def press(self, label: str, near: str = "") -> None:
+        """Press a button or follow a link, in the row that has the text ``near``."""
+        eventually(lambda: self.run(PRESS, label, near), WITHIN_S, f"{label!r} is there")
+
+    def type(self, *keys: str) -> None:
+        self.driver.switch_to.active_element.send_keys(*keys)
+
+    def is_smooth(self) -> None:
+        frames_ms = self.driver.execute_async_script(FRAMES)
+        # A frame that takes longer than 100 ms is felt. Other tests on this machine cause a few.
+        assert sorted(frames_ms)[-9] < 100, frames_ms
+
+    def picture(self, name: str) -> None:
+        if directory := os.environ.get("SCREENSHOTS"):
+            self.driver.save_screenshot(str(Path(directory) / f"web-{name}.png"))

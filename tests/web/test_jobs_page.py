@@ -1,0 +1,143 @@
+"""The page of jobs in a real browser, on SQLite, mounted below a path of a FastAPI application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tests.support import eventually
+from tests.web.support import ADMIN, VIEWER, serving
+from tests.web.support_browser import Browser
+from tests.web.support_shop import shop
+
+pytest.importorskip("fastapi")
+pytest.importorskip("cronsim")
+ENTER, ESCAPE, TAB = "\ue007", "\ue00c", "\ue004"
+FITS = "return document.documentElement.scrollWidth <= innerWidth"
+
+
+@pytest.fixture(scope="module")
+def busy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of the shop's page. Tests only look at it."""
+    with shop(f"sqlite:///{tmp_path_factory.mktemp('shop')}/shop.db") as coordinator, serving(coordinator, "/ops/tenure") as url:
+        yield f"{url}/"
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Iterator[tuple[tenure.Coordinator, str]]:
+    with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator, serving(coordinator, "/ops/tenure") as url:
+        yield coordinator, f"{url}/"
+
+
+def row(name: str) -> str:
+    return f"#jobs [data-key='{name}']"
+
+
+def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> None:
+    browser.open(busy, ADMIN)
+    browser.sees("#verdict.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
+    browser.sees("#troubles", "exchange-rates", "The last 3 runs failed", "https://shop:***@rates.example", "Did step “send-mail”")
+    assert browser.text("#jobs tr").startswith("exchange-rates Every 15 minutes Failed")
+    assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
+    browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "74 of about 120 items", "web-2:")
+    browser.sees(row("expire-sessions"), "Every 10 minutes · APScheduler", "OK")
+    browser.screen(height=790)
+    browser.picture("jobs")
+    light = browser.run("return getComputedStyle(document.documentElement).backgroundColor")
+    browser.screen(height=790, dark=True)
+    assert browser.run("return getComputedStyle(document.documentElement).backgroundColor") != light
+    browser.picture("dark")
+    browser.screen(390, 1300)
+    assert browser.run(FITS)
+    browser.picture("phone")
+    browser.press("Store")
+    browser.sees("main", "SQLite answers", *tenure.types.Promises("sqlite").sentences()[-2:])
+    assert browser.run(FITS)
+    browser.screen(height=520)
+    browser.picture("store")
+
+
+def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, busy: str) -> None:
+    browser.open(busy, VIEWER)
+    browser.sees("#jobs", "receipts")
+    browser.type("/")
+    browser.type("rates")
+    eventually(lambda: "receipts" not in browser.text("#jobs"), 30)
+    browser.type(TAB, ENTER)
+    browser.sees("#recent", "ConnectionError: 502 Bad Gateway")
+    browser.picture("job")
+    browser.run("document.querySelectorAll('#recent a')[11].focus()")
+    browser.type(ENTER)
+    browser.sees("#run-error", "ConnectionError: 502 Bad Gateway")
+    assert "hunter2" not in browser.driver.page_source
+    browser.type(ESCAPE)
+    eventually(lambda: browser.run("return location.hash") == "#/jobs/exchange-rates", 30)
+    assert browser.run("return document.activeElement === document.querySelectorAll('#recent a')[11]")
+    assert not browser.run("return document.querySelectorAll('main button').length"), "a viewer cannot act"
+
+
+def test_run_opens_to_its_error_tries_and_steps(browser: Browser, busy: str) -> None:
+    browser.open(busy, ADMIN)
+    browser.press("Open run", "receipts")
+    browser.sees("#steps", "Done render", "In doubt send-mail Sent by web-2:", "Idempotency key")
+    browser.sees("#tries", "TimeoutError: the mail server did not answer")
+    browser.picture("run")
+    browser.press("It did not")
+    browser.sees("#confirm", "End the process web-2:", "happens twice")
+    browser.picture("confirm")
+    browser.type(ENTER)
+    assert browser.text("#news") == "", "Enter goes back"
+
+
+def test_admin_steers_after_questions_that_say_what_it_costs(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
+    coordinator, url = own
+    browser.open(url, ADMIN)
+    browser.sees("main", "No jobs yet")
+    hostile, results = "<img src=x onerror=alert(1)> a/b#c", list[Any]()
+
+    @tenure.job(coordinator, "mail", cron="0 0 1 1 *", options=tenure.JobOptions(tries=1))
+    def mail(run: Any, calls: bool) -> None:
+        results.append(run.step("send", lambda key: 1 / 0) if calls else int(run.id))
+
+    def confirm(label: str, cost: str, verb: str, news: str, near: str = "") -> None:
+        browser.press(label, near)
+        browser.sees("#confirm-text", cost)
+        if label == "It happened":
+            browser.driver.find_element("id", "result").send_keys('"id-7"')
+        browser.press(verb)
+        browser.sees("#news", news)
+
+    assert (mail.run("a", True).state, mail.run(hostile, False).state) == ("in_doubt", "failed")
+    browser.sees("#troubles", f"invalid literal for int() with base 10: '{hostile}'")
+    assert not browser.run("return document.images.length")
+    confirm("It happened", "this step is lost", "Yes, go on", "Run a goes on")
+    assert (mail.run("a").state, results) == ("done", ["id-7"])
+    confirm("Retry", "Code outside a step runs again", "Retry it", "is tried again")
+    assert coordinator.jobs.run("mail", hostile).state == "ready"
+    browser.press("mail")
+    confirm("Pause", "left out for good", "Pause it", "mail is paused")
+    confirm("Run now", "one more run", "Run it", "is requested")
+    assert (coordinator.jobs.state("mail").paused, coordinator.jobs.state("mail").requested) == (True, True)
+    confirm("Resume", "not made up for", "Resume it", "mail is resumed")
+    browser.press(hostile)
+    confirm("Cancel run", "never done", "Cancel it for good", "is cancelled")
+    browser.sees("#details", "Cancelled")
+    assert not coordinator.jobs.state("mail").paused
+
+
+def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(browser: Browser, tmp_path: Path) -> None:
+    divisors = [1]
+    with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator:
+        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.5)(lambda due: 1 / divisors[-1])
+        with schedule, serving(coordinator) as url:
+            browser.open(url, VIEWER)
+            browser.sees("#verdict.good", "Your job ran")
+            divisors.append(0)
+            browser.sees("#verdict.bad", "1 of 1 job needs you")
+            browser.sees("#troubles", "ZeroDivisionError")
+    browser.sees("#outage", "does not reach its server", "out of date")
+    assert browser.text("main.stale")
