@@ -26,7 +26,7 @@ from tenure.cluster import metrics
 from tenure.core.jobs.registry import About
 from tenure.core.jobs.runs import encode
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
-from tests.docs.markdown import anchors
+from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk
 from tests.house import ROOT, read
 from tests.support import eventually
@@ -34,6 +34,7 @@ from tests.support_cluster import free_ports
 from tests.system.support_metrics import MeteredGroup, fetch
 
 RULES, JOB_RULES = "monitoring/alerts.yml", "monitoring/job_alerts.yml"
+NODES, PAGE = typed("docs/monitoring.md", "10.0.0.1:9101"), typed("docs/monitoring.md", "tenure-jobs")
 DASHBOARD = json.loads(read("monitoring/dashboard.json"))
 EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 QUERIES = [query.replace("$job", "tenure") for query in EXPRESSIONS if "$page" not in query]
@@ -115,16 +116,11 @@ class Prometheus:
         return {(each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", "")) for each in found}
 
 
-def _scrape_config(job: str) -> str:
-    (found,) = re.findall(rf"scrape_configs:\n  - job_name: {job}\n[^`]*", read("docs/monitoring.md"))
-    return str(found)
-
-
 @contextmanager
-def prometheus(directory: Path, targets: list[str], rules: str = read(RULES), job: str = "tenure") -> Iterator[Prometheus]:
+def prometheus(directory: Path, targets: list[str], rules: str = read(RULES), scrape: str = NODES) -> Iterator[Prometheus]:
     (port,) = free_ports(1)
     config = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yml]\n"
-    scrapes = re.sub(r"\[.*\]", json.dumps(targets), _scrape_config(job))
+    scrapes = re.sub(r"\[.*\]", json.dumps(targets), scrape)
     (directory / "alerts.yml").write_text(rules)
     (directory / "prometheus.yml").write_text(config + scrapes)
     command = [needs("prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
@@ -227,7 +223,7 @@ def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
         # Nobody has run it since 1970.
         coordinator.records.put("job/about/lost", encode(About("lost", "schedule", "every 60 s", 60_000, since=1.0)))
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
-        with prometheus(tmp_path, [address], read(JOB_RULES), "tenure-jobs") as server:
+        with prometheus(tmp_path, [address], read(JOB_RULES), PAGE) as server:
             expected = {("TenureJobFailed", "exchange-rates"), ("TenureJobInDoubt", "receipts"), ("TenureJobDidNotRun", "lost")}
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
             assert all(map(server.query, JOB_QUERIES))

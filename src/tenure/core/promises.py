@@ -51,6 +51,8 @@ class Promises:
 
     def sentences(self) -> list[str]:
         """What holds, for people."""
+        if self.store == "local":
+            return ["Leases and records live in this process. Other processes do not see them, and they end with it."]
         if self.raft_group:
             return [
                 "Leases are granted while a majority of the members works together.",

@@ -89,7 +89,7 @@ async function leasesTab(name) {
     h("div.card", { id: "lease-list" }, found
       ? table("leases", ["Name", "Holder", "Held for", "Expires in", "Version", "Token"], leases.map(leaseRow))
       : empty(total ? "No lease matches" : "Nobody holds a lease", "Type a whole name and press Enter to see who held it before.")),
-    found > 0 && h("p.note", { id: "found" }, `${number(found)} of ${number(total)}${found > leases.length ? `. The first ${leases.length} are shown.` : ""}`),
+    found > 0 && leases.length < total && h("p.note", { id: "found" }, `${number(found)} of ${number(total)}${found > leases.length ? `. The first ${leases.length} are shown.` : ""}`),
   ];
   return { main, sheet: name && await nameSheet(name), closed: link("leases") };
 }
@@ -105,10 +105,10 @@ function memberCard(status, member) {
 
 function storeTab() {
   const { status, promises, can, ready } = app.overview;
-  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "acquire_all", hand_over: "Handing a lease over", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
+  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", hand_over: "Handing a lease over", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
   const gone = status?.members.filter((member) => member.connected === false).length;
   const where = status ? `${plural(status.members.length, "member")}${gone ? `, ${gone} not reached` : ""} · format level ${status.format_level}` : can.namespace && `Namespace ${can.namespace}`;
-  const title = status ? (ready ? "The raft group has a majority" : "The raft group has no majority") : `${storeName(app.overview)} ${ready ? "answers" : "does not answer"}`;
+  const title = can.store === "local" ? "Only this process" : status ? (ready ? "The raft group has a majority" : "The raft group has no majority") : `${storeName(app.overview)} ${ready ? "answers" : "does not answer"}`;
   const line = (tone, sign, text) => h(`li.${tone}`, icon(sign), h("span", text));
   return { main: [
     verdict(!ready ? "bad" : gone || can.warnings.length ? "warn" : "good", ready && !gone ? "check" : "alert", title, where),
