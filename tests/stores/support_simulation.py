@@ -1,11 +1,12 @@
 """Several processes and one store in virtual time. The processes run the real rules, tasks and timers.
 
 Messages get lost or come late, processes stand still or are cut off, and their clocks run up to 0.5 % fast or slow.
-Each world has one more fault: see ``FAULTS``.
+An operator revokes leases. Each world has one more fault: see ``FAULTS``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import heapq
 import itertools
@@ -13,6 +14,7 @@ import random
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 from tenure.core.arguments import AcquireSpec
 from tenure.core.errors import CoordinationError, FencedError, Unavailable, VersionConflictError
@@ -21,22 +23,25 @@ from tenure.core.promises import Promises
 from tenure.core.values import Outcome
 from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.holding import DefaultTimeout, Holding, StoreLease
-from tenure.stores.rules.documents import Documents, Read, Rule, Swap, decode
+from tenure.stores.rules.documents import Documents, Read, Rule, Scan, Swap, decode
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import RecordWrite, record_in
+from tenure.stores.rules.sweep import sweep
 from tenure.stores.runner import StoreLoop, Task
 from tests.history import checker
 from tests.history.calls import read_calls, read_holds
 from tests.history.record_checker import check_records
 from tests.history.recorder import Recorder
 
-FAULTS = ("store's clock", "client's clock", "store forgets")
+FAULTS = ("store's clock", "client's clock", "store forgets", "sweep")
 START = 1_800_000_000.0
 GRACE_S = 2.0
 LENGTH_S = 25.0
 # By name, the ``max_leaders`` that callers choose from.
 NAMES = {"one": (1,), "group": (1, 2, 2, 3)}
+# These limits are smaller than in the product, so that a short history reaches them.
+SHRUNK = {"names.EVENTS_KEPT": 1, "sweep.IDLE_S": 1.5, "leases.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
 
 Program = Generator[Any, Any, None]
 """Yields seconds to sleep or a task to wait for, and gets the task's value or error."""
@@ -63,6 +68,11 @@ class World:
         self.history = Recorder(lambda: self.now)
         # When a record was written, and under which token.
         self.landed: list[tuple[float, int]] = []
+        # By token, when a forced revocation was first written. Its holder may work on until it hears of that.
+        self.forced: dict[int, float] = {}
+        self.force = self.random.random() < 0.5
+        self.told: set[int] = set()
+        self.wrong: list[str] = []
         self.fault = fault
         self._queue: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
@@ -75,14 +85,19 @@ class World:
 
     def run(self) -> list[str]:
         """Returns what is wrong."""
-        for process in self.processes:
+        for process in (*self.processes, self.processes[0]):
             process.follow(process.program())
+        self.processes[1].follow(self.processes[1].operator())
         for _ in range(8):
             self.at(self.random.uniform(0, LENGTH_S), self._disturb)
-        while self._queue and self.now < LENGTH_S:
-            self.now, _, timer = heapq.heappop(self._queue)
-            if not timer.cancelled:
-                timer.work()
+        with contextlib.ExitStack() as stack:
+            for limit, value in SHRUNK.items():
+                if self.fault == "sweep" or limit == "names.EVENTS_KEPT":
+                    stack.enter_context(mock.patch(f"tenure.stores.rules.{limit}", value))
+            while self._queue and self.now < LENGTH_S:
+                self.now, _, timer = heapq.heappop(self._queue)
+                if not timer.cancelled:
+                    timer.work()
         return self._judge()
 
     def _disturb(self) -> None:
@@ -93,15 +108,25 @@ class World:
             self.store_ahead = draw.choice((-3600, -5, 5, 3600))
         elif self.fault == "client's clock":
             process.wall_ahead = draw.choice((-3600, -5, 5, 3600))
-        elif draw.random() < 0.4:
-            self.documents, self.epoch = dict(draw.choice([{}, *self.earlier[-8:]])), f"epoch {self.now}"
+        elif self.fault == "store forgets" and draw.random() < 0.4:
+            self.forget()
+
+    def forget(self) -> None:
+        """The store loses all writes, the last ones, or none."""
+        self.documents, self.epoch = dict(self.random.choice([{}, self.documents, self.random.choice(self.earlier[-8:])])), f"epoch {self.now}"
 
     def _delay_s(self) -> float:
         return self.random.uniform(0.5, 5) if self.random.random() < 0.03 else self.random.uniform(0.001, 0.03)
 
-    def send(self, process: Process, request: Read | Swap, answer: Callable[[Any], object]) -> None:
+    def send(self, process: Process, request: Read | Swap | Scan, answer: Callable[[Any], object]) -> None:
         def arrive() -> None:
-            result = self._seen(request.key) if isinstance(request, Read) else self._swap(*request)
+            result: object
+            if isinstance(request, Scan):
+                result = {key: self._seen(key) for key in self.documents if key.startswith(request.prefix)}, None
+            else:
+                result = self._seen(request.key) if isinstance(request, Read) else self._swap(*request)
+            if self.fault == "sweep" and self.random.random() < 0.03:
+                process.frozen_until = self.now + self.random.uniform(3, 8)
             if self.random.random() > 0.02:
                 process.call_later(self._delay_s(), answer, result)
 
@@ -116,19 +141,34 @@ class World:
         before = self._seen(key)
         if before.version != version:
             return False, before
-        assert new is not None
         self.earlier.append(dict(self.documents))
-        self.documents[key] = new
-        if key.startswith("r/") and (body := decode(key, self._seen(key))).get("version") != decode(key, before).get("version"):
-            self.landed.append((self.now, body["by"]))
+        if new is None:
+            del self.documents[key]
+        else:
+            self.documents[key] = new
+            self._watch(decode(key, before), decode(key, self._seen(key)))
         return True, self._seen(key)
+
+    def _watch(self, before: dict[str, Any], body: dict[str, Any]) -> None:
+        if body.get("version") != before.get("version"):
+            self.landed.append((self.now, body["by"]))
+        holders = {each["token"]: each["slot"] for each in body.get("holders", ())}
+        if body.get("revocations") != before.get("revocations"):
+            for each in before.get("holders", ()):
+                if each["token"] not in holders and self.force:
+                    self.forced.setdefault(each["token"], self.now)
+        slots = [slot for token, slot in holders.items() if token in self.told]
+        if len(slots) > len(set(slots)):
+            self.wrong.append(f"at {self.now:.4f} the store confirmed two holders of one slot: {holders}")
 
     def _judge(self) -> list[str]:
         events = self.history.events
-        calls, wrong = read_calls(events), []
+        calls, wrong = read_calls(events), self.wrong
         for name in NAMES:
             holds, twice = read_holds({number: call for number, call in calls.items() if call.names == [name]}, events)
             ordered = [holds[token] for token in sorted(holds)]
+            for hold in ordered:
+                hold.held_at = min(hold.held_at, self.forced.get(hold.token, hold.held_at))
             wrong += twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
             if name == "one" and self.fault != "store forgets":
                 wrong += check_records(calls.values())
@@ -202,20 +242,40 @@ class Process:
         else:
             self.loop.start(step, Waiter(functools.partial(self.call_later, 0.0, self.follow, program)))
 
-    def program(self) -> Program:
-        draw, history = self.random, self.world.history
+    def operator(self) -> Program:
+        draw, world = self.random, self.world
         while True:
-            name = draw.choice(("one", "one", "group"))
-            most, lease_ms, wait_ms = draw.choice(NAMES[name]), draw.choice((1000, 1000, 8000)), draw.choice((0, 3000))
-            spec = AcquireSpec((name.encode(),), lease_ms, wait_ms, most, draw.choice((0, 0, 500)), draw.random() < 0.6, b"", b"p", True)
-            number = history.call(self.name, "acquire", [name], max_leaders=most)
-            task = self.holding.acquire(spec, self.holding.timeout_s)
-            got = yield task
+            yield draw.uniform(0.0, 1.0 if world.fault == "sweep" else 6.0)
+            if world.fault == "sweep":
+                yield Task(self.loop, "sweep", lambda _: sweep(self.rules), 1.0)
+            else:
+                if world.fault == "store forgets" and draw.random() < 0.3:
+                    # The revoked holder may hear of nothing until the store has failed over.
+                    draw.choice(world.processes).cut_off_until = world.now + 0.9
+                    world.at(0.8, world.forget)
+                yield self._revocation(draw.choice(list(NAMES)))
+
+    def _revocation(self, name: str) -> Task[int]:
+        revocation = self.documents.new_id()
+        return Task(self.loop, "revoke", lambda _: self.rules.revoke(name, None, self.world.force, revocation), 1.0)
+
+    def program(self) -> Program:
+        draw, history, sweeps = self.random, self.world.history, self.world.fault == "sweep"
+        while True:
+            names = draw.choice((["one"], ["one"], ["one"], ["group"], ["group"], ["one", "group"]))
+            most, lease_ms = draw.choice(NAMES[names[0]]), draw.choice((1000, 1000, 8000))
+            wait_ms, min_ms = draw.choice((0, 20_000 if sweeps else 3000)), draw.choice((0, 0, 500))
+            spec = AcquireSpec(tuple(map(str.encode, names)), lease_ms, wait_ms, most, min_ms, draw.random() < 0.6, b"", b"p", True)
+            numbers = [history.call(self.name, "acquire", [name], max_leaders=most) for name in names]
+            got = yield self.holding.acquire(spec, self.holding.timeout_s)
             if isinstance(got, list):
-                history.returned(number, "ok", grants=[[name, got[0].slot, got[0].token]])
-                self._look(got[0])
-                yield from self._work(got[0])
-            yield draw.uniform(0.0, 0.5)
+                for number, lease in zip(numbers, got, strict=True):
+                    history.returned(number, "ok", grants=[[lease.shown, lease.slot, lease.token]])
+                    self.world.told.add(lease.token)
+                    self._look(lease)
+                for lease in got:
+                    yield from self._work(lease, draw.randint(0, 1 if sweeps else 3))
+            yield draw.uniform(0.0, 4.0 if sweeps else 0.5)
 
     def _look(self, lease: StoreLease) -> None:
         """As a thread of the application would, also while the I/O thread stands still."""
@@ -224,9 +284,9 @@ class Process:
         if left > 0:
             self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._look, lease))
 
-    def _work(self, lease: StoreLease) -> Program:
+    def _work(self, lease: StoreLease, actions: int) -> Program:
         draw = self.random
-        for _ in range(draw.randint(0, 3)):
+        for _ in range(actions):
             yield draw.uniform(0.0, 1.5)
             if draw.random() < 0.2:
                 yield self.holding.extend(lease, draw.choice((500, 4000)))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
 import itertools
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,12 +14,13 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.errors import ProtocolError
+from tenure.errors import LossReason, ProtocolError
 from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
 from tenure.stores.rules.documents import Draft, Rule
+from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.support import eventually
@@ -153,6 +156,58 @@ def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_suc
             assert isinstance(revoked.extend(), NotHeld)
 
 
+def test_revoked_holder_does_not_come_back_after_its_event_was_dropped(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+        other.revoke("job", force=True)
+        for _ in range(EVENTS_KEPT):
+            held(other).release()
+        with held(other):
+            documents = MemoryStore(url, lookup.NAMESPACE)._table.documents
+            survivors = dict(documents)
+            forget()
+            documents.update(survivors)
+            assert isinstance(revoked.extend(), NotHeld)
+            assert revoked.lost.reason is LossReason.REVOKED
+
+
+def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, earlier = MemoryStore.read, []
+
+    def stand_still(store: MemoryStore, key: str, timeout: float) -> Seen:
+        monkeypatch.setattr(MemoryStore, "read", read)
+        seen = read(store, key, timeout)
+        eventually(lambda: time.time() > (seen.now or 0) + 0.3, 5.0, "the answer is old")
+        with held(other) as lease:
+            earlier.append(lease.token)
+        store.swap("n/job", read(store, "n/job", timeout).version, None, timeout)
+        return seen
+
+    with tenure.connect(url) as one, tenure.connect(url) as other:
+        monkeypatch.setattr("tenure.stores.rules.documents.READING_S", 0.2)
+        monkeypatch.setattr(MemoryStore, "read", stand_still)
+        with held(one) as lease:
+            assert lease.token > earlier[0]
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
+    def slow(*asked: Any) -> tuple[bool, Seen]:
+        time.sleep(0.02)
+        return _swap(*asked)
+
+    async def burst() -> None:
+        async with await tenure.aio.connect(url, timeout=30) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=1, auto_extend=True)
+            assert lease is not None
+            monkeypatch.setattr(MemoryStore, "swap", slow)
+            under, calls = (lease, 70) if fenced else (None, 280)
+            await asyncio.gather(*(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls)))
+            assert await lease.release()
+            assert not lease.lost.is_set()
+
+    asyncio.run(burst())
+
+
 def test_late_answer_does_not_end_a_lease_that_has_come_back(url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
     read = MemoryStore.read
 
@@ -200,6 +255,30 @@ def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coo
         coordinator.acquire("job", wait_time=0, timeout=0.2)
     assert refused.value.answered
     assert coordinator.acquire("job", wait_time=0) is not None
+
+
+def test_caller_that_looks_only_once_gets_a_dead_holders_name(coordinator: tenure.Coordinator, url: str) -> None:
+    def look_once() -> bool:
+        with tenure.connect(url) as newcomer:
+            lease = newcomer.acquire("job")
+            return lease is not None and lease.release()
+
+    held(coordinator, lease_time=0.1)
+    eventually(look_once, 10.0, "both clocks say that the lease is over")
+
+
+def test_nobody_is_notified_unless_somebody_waits(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    wakes = []
+
+    def swap(store: MemoryStore, key: str, version: object, new: Document, timeout: float) -> tuple[bool, Seen]:
+        wakes.append(new.wake)
+        return _swap(store, key, version, new, timeout)
+
+    monkeypatch.setattr(MemoryStore, "swap", swap)
+    with held(coordinator) as lease:
+        lease.extend()
+        coordinator.records.put("key", b"", lease=lease)
+    assert set(wakes) == {""}
 
 
 def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator: tenure.Coordinator, url: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import socket
 from collections.abc import Iterator
 
 import pytest
@@ -26,9 +27,11 @@ class TestEtcd(ServerContract):
     pass
 
 
-def test_next_host_is_used_when_one_is_down(server: Etcd) -> None:
-    with tenure.connect(f"etcd://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{server.port}") as coordinator:
-        take_and_release(coordinator)
+def test_next_host_is_used_when_one_is_down_or_hangs(server: Etcd) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        hosts = ",".join(f"127.0.0.1:{port}" for port in (free_ports(1)[0], silent.getsockname()[1], server.port))
+        with tenure.connect(f"etcd://{hosts}", timeout=3) as coordinator:
+            take_and_release(coordinator)
 
 
 @pytest.mark.usefixtures("server")

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import itertools
 import os
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 
 import tenure
+from tenure.errors import AuthenticationError
 from tenure.fencing import fence
 from tenure.stores import connect, lookup
 from tenure.testing import StoreContract
@@ -93,6 +97,107 @@ def test_account_that_may_not_create_tables_is_shown_sql_that_works(server: Post
         assert held(coordinator, timeout=2).release()
 
 
+def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres, url: str) -> None:
+    with psycopg.connect(url, autocommit=True) as administrator:
+        administrator.execute("CREATE ROLE anon; CREATE ROLE authenticated")
+        administrator.execute("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated")
+        tenure.connect(url).close()
+        open_to = "SELECT FROM information_schema.table_privileges WHERE grantee IN ('anon', 'authenticated')"
+        assert administrator.execute(open_to).fetchall() == []
+
+
+def test_another_search_path_does_not_get_leases_of_its_own_unasked(url: str) -> None:
+    tenant = f"{url}?options=-csearch_path%3Dtenant"
+    tenure.connect(url).close()
+    with psycopg.connect(tenant, autocommit=True) as administrator:
+        administrator.execute("CREATE SCHEMA tenant")
+        with pytest.raises(tenure.UsageError, match="in the schema public"):
+            tenure.connect(tenant)
+        administrator.execute(lookup.find(tenant).store().setup())
+    tenure.connect(tenant).close()
+
+
+@pytest.mark.parametrize("query", ["pgbouncer=true&connection_limit=1&pool_timeout=5", "prepared_statement_cache_size=0&ssl=disable"])
+def test_parameters_of_other_drivers_pools_are_ignored(url: str, query: str) -> None:
+    tenure.connect(f"{url}?{query}").close()
+
+
+@pytest.mark.long
+def test_first_host_that_hangs_leaves_time_for_the_second(server: Postgres) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        tenure.connect(server.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout=5).close()
+
+
+def test_calls_that_gave_up_on_a_locked_table_leave_no_connections_behind(server: Postgres, url: str) -> None:
+    waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+    with tenure.connect(url) as coordinator, psycopg.connect(url) as maintenance:
+        held(coordinator).release()
+        maintenance.execute("LOCK tenure_documents")
+        for call in (coordinator.acquire, coordinator.records.get):
+            with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
+                call("job", timeout=0.1)
+        eventually(lambda: not server.ask(waiting), 5.0, "the server has given up, too")
+
+
+@pytest.fixture
+def tls(tmp_path: Path) -> Iterator[tuple[Postgres, str]]:
+    """A server that takes only TLS and a password, and a URL with both."""
+    own, authority = Postgres(), trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    certificate = Path(own.home, "own.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(certificate)
+    certificate.chmod(0o600)
+    if own.user:
+        shutil.chown(certificate, own.user)
+    Path(own.home, "data/pg_hba.conf").write_text("host all shop all trust\nhostssl all app all scram-sha-256\n")
+    own.command += ["-c", "ssl=on", "-c", f"ssl_cert_file={certificate}", "-c", f"ssl_key_file={certificate}"]
+    with own.running():
+        own.ask("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'right/horse'")
+        yield own, own.url.replace("shop@", "app:right%2Fhorse@")
+
+
+@pytest.mark.long
+def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], tmp_path: Path) -> None:
+    own, url = tls
+    checked = f"{url}?sslmode=verify-full&sslrootcert={tmp_path}/ca.pem&channel_binding=require"
+    with tenure.connect(checked) as one, tenure.connect(f"{url}?ssl=true") as other:
+        assert one.records.put("key", bytes(65536)) == other.records.get("key")
+        own.ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
+        held(one, lease_time=0.2)
+        assert held(other, wait_time=10).release()
+    with pytest.raises(AuthenticationError) as raised:
+        tenure.connect(checked.replace("right", "wrong"))
+    assert "horse" not in str(raised.value)
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
+    with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
+        tenure.connect(checked, timeout=1)
+
+
+@pytest.mark.long
+def test_full_tls_records_do_not_hang_the_systems_libpq(url: str) -> None:
+    program = Path(__file__).with_name("program_large_records.py")
+    subprocess.run([sys.executable, program, url], env={**os.environ, "PSYCOPG_IMPL": "python"}, check=True)
+
+
+def test_deleted_row_is_a_free_name(url: str) -> None:
+    with tenure.connect(url) as coordinator, psycopg.connect(url, autocommit=True) as administrator:
+        with held(coordinator) as first:
+            pass
+        administrator.execute("DELETE FROM tenure_documents")
+        with held(coordinator) as second:
+            assert second.token > first.token
+
+
+@pytest.mark.long
+def test_renewals_do_not_bloat_the_table(url: str) -> None:
+    with tenure.connect(url) as coordinator, held(coordinator, auto_extend=True) as lease, psycopg.connect(url) as administrator:
+        administrator.autocommit, sizes = True, []
+        for _ in range(2):
+            assert all(isinstance(lease.extend(), Extended) for _ in range(1000))
+            sizes += administrator.execute("SELECT pg_total_relation_size('tenure_documents')").fetchall()[0]
+    assert sizes[1] < 1.5 * sizes[0]
+
+
 def test_holder_keeps_its_name_through_truncate(url: str) -> None:
     with tenure.connect(f"{url}?grace=1.5") as one, tenure.connect(f"{url}?grace=1.5") as other, held(one, auto_extend=True) as lease:
         with psycopg.connect(url) as connection:
@@ -165,8 +270,10 @@ def test_fence_refuses_a_holder_that_does_not_know_of_its_loss(url: str) -> None
         connection.rollback()
 
 
-def test_frozen_transaction_is_ended_after_the_lease_time(url: str) -> None:
-    with tenure.connect(url) as one, contextlib.closing(psycopg.connect(url)) as connection:
+@pytest.mark.parametrize("servers_limit", ["0", "1d"])
+def test_frozen_transaction_is_ended_after_the_lease_time(url: str, servers_limit: str) -> None:
+    options = f"-c idle_in_transaction_session_timeout={servers_limit}"
+    with tenure.connect(url) as one, contextlib.closing(psycopg.connect(url, options=options)) as connection:
         fence(connection, held(one, lease_time=0.5))
         with held(one, wait_time=10), pytest.raises(psycopg.Error):
             connection.commit()

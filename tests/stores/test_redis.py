@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -93,8 +94,21 @@ def test_tls_checks_the_certificate(tmp_path: Path) -> None:
     with Redis(f"tls-port {port}", "tls-auth-clients no", *files).running():
         with tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_ca_certs={tmp_path}/ca.pem") as coordinator:
             assert coordinator.records.put("key", bytes(65536)) == coordinator.records.get("key")
+        # Celery spells the parameter like this.
+        tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_NONE").close()
         with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
-            tenure.connect(f"rediss://127.0.0.1:{port}?grace=0", timeout=1)
+            tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_REQUIRED", timeout=1)
+
+
+def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        tenure.connect(server.url.replace("//", f"//127.0.0.1:{silent.getsockname()[1]},") + "?namespace=second", timeout=2).close()
+
+
+@pytest.mark.parametrize("setting", ['rename-command INFO ""', "user default on nopass ~* &* +@all -@dangerous", 'rename-command EVAL ""'])
+def test_server_that_withholds_a_command_is_refused_with_advice(setting: str) -> None:
+    with Redis(setting).running() as own, pytest.raises(tenure.UsageError, match=r"\+info"):
+        tenure.connect(own.url, timeout=2)
 
 
 def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
@@ -106,6 +120,19 @@ def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
         server.ask("FLUSHALL")
         assert other.acquire("job") is None
         assert (lease.warnings, lease.release()) == (0, True)
+
+
+@pytest.mark.long
+def test_holder_keeps_its_name_through_eviction() -> None:
+    with Redis("maxmemory-policy allkeys-random").running() as own:
+        with tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
+            lease = one.acquire("job", auto_extend=True)
+            assert lease is not None
+            own.ask("CONFIG", "SET", "maxmemory", 1)
+            eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the hash is evicted")
+            own.ask("CONFIG", "SET", "maxmemory", 0)
+            assert other.acquire("job") is None
+            assert lease.release()
 
 
 @pytest.mark.long

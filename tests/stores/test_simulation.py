@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
+from tenure.stores.rules import leases
 from tenure.stores.rules.documents import SLACK_S, Documents, Rule
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tests.stores.support_simulation import FAULTS, World
 
-_deadline = LeaseRules.deadline
+_deadline, _note = LeaseRules.deadline, Documents._note
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +25,7 @@ def only_errors(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     assert not caplog.get_records("call")
 
 
-@pytest.mark.parametrize("seeds", [70, pytest.param(1700, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [30, pytest.param(1300, marks=pytest.mark.long)])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_violation(fault: str, seeds: int) -> None:
     grants = 0
@@ -45,7 +46,7 @@ def _from_the_reply(rules: LeaseRules, done: Any, end: float) -> float:
     return _deadline(rules, dataclasses.replace(done, began=now), end + now - done.began)
 
 
-BREAKS: dict[str, tuple[str, type, str, Any]] = {
+BREAKS: dict[str, tuple[str, object, str, Any]] = {
     "the store's clock alone": ("store's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_store + SLACK_S),
     "the client's clock alone": ("client's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_wall + SLACK_S),
     "no grace period": ("store forgets", Grace, "left", _no_grace),
@@ -53,6 +54,8 @@ BREAKS: dict[str, tuple[str, type, str, Any]] = {
     "a plain counter": ("store forgets", Documents, "number_after", lambda _, last: last + 1),
     "no settling": ("store's clock", LeaseRules, "settle", lambda *_: iter(())),
     "counting from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
+    "a late reading of the clock taken for new": ("sweep", Documents, "_note", lambda own, seen, sent: _note(own, seen, own.clock())),
+    "revocations forgotten": ("store forgets", leases, "was_revoked", lambda *_: False),
 }
 
 

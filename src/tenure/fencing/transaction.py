@@ -14,7 +14,7 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
     """Let the present transaction go on only under a live lease. Nobody else gets the name until the transaction ends.
 
     The coordinator must keep its leases in the same database. Your tables need no column for the token.
-    If the transaction then stays idle for longer than the lease time, the server ends it, unless you have set a limit of your own.
+    If the transaction then stays idle for longer than the lease time, the server ends it.
 
     Args:
         connection: a blocking connection of psycopg, a ``Connection`` or ``Session`` of SQLAlchemy, or a connection of Django.

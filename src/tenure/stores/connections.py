@@ -12,6 +12,11 @@ from tenure.core.errors import CoordinationError, Unavailable
 C = TypeVar("C")
 
 
+def share(timeout: float, hosts: int) -> float:
+    """The seconds for one of several hosts. A host that hangs must leave time for the others."""
+    return max(timeout / hosts, min(timeout, 1.0))
+
+
 class Connections(Generic[C]):
     """Lends each connection to one thread at a time. It opens one only if none is idle.
 

@@ -226,7 +226,8 @@ class Holding:
             # A dead connection must leave time for another one.
             task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
             task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
-            task.wanted, task.ended, task.background = lambda: lease.key in self.held.leases, ended, True
+            task.wanted, task.ended = lambda: lease.key in self.held.leases, ended
+            task.background = task.urgent = True
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Task[ExtendOutcome]:
         assert isinstance(lease, StoreLease)

@@ -55,6 +55,7 @@ class Task(Awaited, Generic[T]):
         undo: takes back a value that the caller has not got.
         instead: the value for a caller whose call got no answer. None: it gets the error.
         background: closing does not wait for it.
+        urgent: it goes before the calls that wait for a turn or a connection.
         ends_quietly: a caller that gives up gets None.
         retry_max_s: the longest pause before the rule starts again.
     """
@@ -71,7 +72,7 @@ class Task(Awaited, Generic[T]):
         self.ended: Callable[[BaseException | None], object] | None = None
         self.undo: Callable[[T], object] | None = None
         self.instead: T | None = None
-        self.background = self.ends_quietly = False
+        self.background = self.urgent = self.ends_quietly = False
         self.retry_max_s = RETRY_MAX_S
         self._rule: Rule[T] | None = None
         self._request: Request | None = None
@@ -201,7 +202,8 @@ class Task(Awaited, Generic[T]):
         if isinstance(request, Turn):
             if not self._turn:
                 self._turn = request.key
-                loop.turns.setdefault(request.key, deque()).append(self)
+                line = loop.turns.setdefault(request.key, deque())
+                line.insert(1 if self.urgent else len(line), self)
             if loop.turns[request.key][0] is self:
                 return False
         else:
@@ -325,7 +327,7 @@ class StoreLoop(CallLoop):
                 self.post(self._answered, task, request, answer)
 
         try:
-            self._threads.submit(ask)
+            self._threads.submit(ask, first=task.urgent)
         except RuntimeError as error:
             self.post(task.failed, request, Unavailable(str(error)))
 

@@ -39,8 +39,8 @@ class ThreadPool:
         self._idle = 0
         self._closed = False
 
-    def submit(self, job: Job) -> None:
-        """Run ``job`` on a thread soon.
+    def submit(self, job: Job, *, first: bool = False) -> None:
+        """Run ``job`` on a thread soon. With ``first``, it goes before the jobs that wait.
 
         Raises:
             RuntimeError: the pool is closed, or the system has no thread left. The job will not run.
@@ -48,7 +48,7 @@ class ThreadPool:
         with self._change:
             if self._closed:
                 raise RuntimeError(f"the pool {self._name} is closed")
-            self._jobs.append(job)
+            self._jobs.insert(0 if first else len(self._jobs), job)
             if self._idle >= len(self._jobs):
                 self._change.notify()
             elif len(self._threads) < self._limit:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import urllib3
 
 from tenure.core.errors import Unavailable, UsageError
+from tenure.stores.connections import share
 
 
 class Reply(NamedTuple):
@@ -51,7 +52,7 @@ class Servers:
                 self._urls[at] + path,
                 body=None if body is None else json.dumps(body).encode(),
                 headers={"Content-Type": "application/json", "User-Agent": "tenure", **headers},
-                timeout=urllib3.Timeout(total=timeout),
+                timeout=urllib3.Timeout(total=share(timeout, len(self._urls))),
                 retries=False,
                 redirect=False,
             )

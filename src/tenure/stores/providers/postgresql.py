@@ -16,7 +16,7 @@ from typing import Any, Final
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
-from tenure.stores.connections import Connections
+from tenure.stores.connections import Connections, share
 from tenure.stores.store import FIRST_EPOCH, Document, Seen, Store
 
 with extra("postgresql"):
@@ -46,10 +46,12 @@ BEGIN
     IF NOT FOUND THEN
         RAISE 'tenure_fence refused token % of %', $2, $1 USING ERRCODE = 'TN001';
     END IF;
-    IF current_setting('idle_in_transaction_session_timeout') = '0' THEN
+    IF current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND $4 * interval '1ms' THEN
         PERFORM set_config('idle_in_transaction_session_timeout', $4::text, true);
     END IF;
 END $$;
+-- Supabase gives every new table to these roles, and so to its public API.
+DO $$ BEGIN REVOKE ALL ON tenure_documents, tenure_epoch FROM anon, authenticated; EXCEPTION WHEN undefined_object THEN END $$;
 -- If another role runs this: GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_documents, tenure_epoch TO your_role;"""
 
 # TRUNCATE and a restored dump give the table another file.
@@ -57,8 +59,9 @@ _FACTS: Final = f"""extract(epoch FROM clock_timestamp()), (
     SELECT CASE WHEN first_file = file THEN '{FIRST_EPOCH}' ELSE '' END || id || '/' || file
     FROM tenure_epoch, pg_relation_filenode('tenure_documents') file)"""
 _ROW: Final = "namespace = $1 AND key = $2"
-# A grant may wait for a fenced transaction, but it must not keep a connection for long.
-_ALLOWED: Final = "(SELECT set_config('lock_timeout', '1s', true) FROM tenure_epoch) IS NOT NULL"
+# The server must give up, too. It does not notice a closed connection while it waits for a table, or for a fenced transaction.
+_LIMIT: Final = b"SELECT set_config('lock_timeout', '1s', true)"
+_ALLOWED: Final = "EXISTS (SELECT FROM tenure_epoch)"
 _READ: Final = f"SELECT value, version, {_FACTS} FROM (SELECT) one LEFT JOIN tenure_documents ON {_ROW}"
 _INSERT: Final = f"INSERT INTO tenure_documents SELECT $1, $2, $3, $4::bigint, $5 WHERE {_ALLOWED} ON CONFLICT DO NOTHING"
 _UPDATE: Final = f"UPDATE tenure_documents SET version = $3, token = $4, value = $5 WHERE {_ROW} AND version = $6 AND {_ALLOWED}"
@@ -67,7 +70,10 @@ _SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
     WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT {PAGE}"""
 _SETTINGS: Final = """SELECT to_regclass('tenure_documents') IS NOT NULL, pg_is_in_recovery(), pg_backend_pid(),
     current_setting('fsync') = 'off' OR current_setting('synchronous_commit') = 'off',
-    EXISTS (SELECT FROM pg_stat_replication) AND current_setting('synchronous_standby_names') = ''"""
+    EXISTS (SELECT FROM pg_stat_replication) AND current_setting('synchronous_standby_names') = '', (
+    SELECT min(relnamespace::regnamespace::text) FROM pg_class WHERE relname = 'tenure_documents' AND has_table_privilege(oid, 'UPDATE'))"""
+# Parameters for the pools of Prisma, Supabase and asyncpg.
+_FOREIGN: Final = re.compile(r"(pgbouncer|connection_limit|pool_timeout|supa|(prepared_)?statement_cache_size)=")
 _DUPLICATE: Final = (b"42P07", b"42710", b"23505")
 _FORBIDDEN: Final = (b"42501", b"3F000")
 
@@ -84,12 +90,17 @@ def _execute(connection: psycopg.Connection[Any], sql: str, values: tuple[object
 
     def wait(events: int) -> None:
         poll.register(pq.socket, events)
-        if not poll.poll(max(0.0, until - time.monotonic()) * 1000):
+        # An older libpq leaves the rest of a large TLS record in its buffer, where poll does not see it.
+        if not poll.poll(20) and time.monotonic() > until:
             raise TimeoutError("no answer in time")
         pq.consume_input()
 
     if values:
+        # Both statements go in one packet, and are one transaction.
+        pq.enter_pipeline_mode()
+        pq.send_query_params(_LIMIT, None)
         pq.send_query_params(sql.encode(), [each if isinstance(each, bytes) else str(each).encode() for each in values])
+        pq.pipeline_sync()
     else:
         pq.send_query(sql.encode())
     while pq.flush():
@@ -99,8 +110,14 @@ def _execute(connection: psycopg.Connection[Any], sql: str, values: tuple[object
         while pq.is_busy():
             wait(select.POLLIN)
         if (result := pq.get_result()) is None:
+            if pq.status != psycopg.pq.ConnStatus.OK:
+                raise ConnectionError("the connection was lost")
+            if not values:
+                return rows
+        elif result.status == psycopg.pq.ExecStatus.PIPELINE_SYNC:
+            pq.exit_pipeline_mode()
             return rows
-        if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+        elif result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
             field, text = psycopg.pq.DiagnosticField, result.error_message.decode("utf-8", "replace").partition("\n")[0]
             state = result.error_field(field.SQLSTATE)
             if result.error_field(field.SEVERITY_NONLOCALIZED) != b"ERROR" or (state or b"08").startswith(b"08"):
@@ -108,7 +125,8 @@ def _execute(connection: psycopg.Connection[Any], sql: str, values: tuple[object
             refused = _Refused(text)
             refused.state = state
             raise refused
-        rows = [[result.get_value(row, column) for column in range(result.nfields)] for row in range(result.ntuples)]
+        else:
+            rows = [[result.get_value(row, column) for column in range(result.nfields)] for row in range(result.ntuples)]
 
 
 class PostgresStore(Store):
@@ -116,20 +134,24 @@ class PostgresStore(Store):
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
+        base, mark, query = url.partition(":")[2].partition("?")
+        # asyncpg calls the parameter ``ssl``. libpq itself knows ``ssl=true``.
+        kept = [re.sub("^ssl=(?!true$)", "sslmode=", each) for each in query.split("&") if not _FOREIGN.match(each)]
         try:
-            # asyncpg calls the parameter ``ssl``.
-            given = conninfo_to_dict("postgresql:" + re.sub(r"(?<=[?&])ssl=", "sslmode=", url.partition(":")[2]))
+            given = conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join(kept)}")
         except psycopg.Error as error:
             raise UsageError(f"the URL cannot be read: {str(error).strip()}", "write it as for psql") from None
         self._options: dict[str, Any] = {"fallback_application_name": "tenure", "keepalives_idle": 30, **given}
-        if "," in str(given.get("host", "")):
+        self._hosts = str(given.get("host", "")).count(",") + 1
+        if self._hosts > 1:
             self._options.setdefault("target_session_attrs", "read-write")
         self._connections = Connections(self._connect, psycopg.Connection.close)
         self._channel = f"tenure_{namespace}"
 
     def _connect(self, timeout: float) -> psycopg.Connection[Any]:
+        options = {"connect_timeout": math.ceil(share(timeout, self._hosts)), **self._options}
         try:
-            return psycopg.connect(**{"connect_timeout": math.ceil(timeout), **self._options}, autocommit=True, prepare_threshold=None)
+            return psycopg.connect(**options, autocommit=True, prepare_threshold=None)
         except psycopg.OperationalError as error:
             if re.search("authentication failed|no password supplied|no pg_hba.conf entry", str(error)):
                 raise AuthenticationError(" ".join(str(error).split()), "check the user and the password") from None
@@ -146,10 +168,15 @@ class PostgresStore(Store):
 
     def open(self, timeout: float) -> Promises:
         with self._connections.lend(timeout) as connection:
-            ((exists, replica, process, lazy, lagging),) = _execute(connection, _SETTINGS, (), timeout)
+            ((exists, replica, process, lazy, lagging, schema),) = _execute(connection, _SETTINGS, (), timeout)
             pooled = int(process) != connection.pgconn.backend_pid
         if replica == b"t":
             raise Unavailable("this server is a replica; give the URL of the primary")
+        if exists == b"f" and schema:
+            raise UsageError(
+                f"tenure's tables are in the schema {schema.decode()}, which is not in this connection's search_path",
+                "add it there to share the leases. To keep them apart, run the SQL of tenure init --print in your own schema",
+            )
         if exists == b"f":
             try:
                 self._run(SETUP, timeout)
@@ -178,7 +205,7 @@ class PostgresStore(Store):
             ((value, version, now, epoch),) = self._run(_READ, timeout, self.namespace, key)
             if epoch is not None:
                 return Seen(value, version and version.decode(), float(now), epoch.decode())
-            self._run("INSERT INTO tenure_epoch DEFAULT VALUES ON CONFLICT DO NOTHING", timeout)
+            self._run("INSERT INTO tenure_epoch (one) VALUES ($1) ON CONFLICT DO NOTHING", timeout, True)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
         values: tuple[object, ...] = () if new is None else (new.id, new.token, new.value)

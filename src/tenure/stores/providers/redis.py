@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -16,7 +17,7 @@ from urllib.parse import urlsplit
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
-from tenure.stores.connections import Connections
+from tenure.stores.connections import Connections, share
 from tenure.stores.store import Document, Seen, Store
 
 with extra("redis"):
@@ -30,6 +31,8 @@ SCRIPT: Final = """
 local hash, key = KEYS[1], ARGV[2]
 local info = redis.call('INFO', 'replication')
 if not string.find(info, 'role:master', 1, true) then return redis.error_reply('READONLY this server is a replica') end
+local history = string.match(info, 'master_replid:(%x+)')
+if not history then return redis.error_reply('this server tells no replication id') end
 local found = redis.call('HMGET', hash, key, '#born')
 local value, born, swapped = found[1] or '', found[2], 0
 if not born then
@@ -41,10 +44,12 @@ if ARGV[3] and string.sub(value, 1, 16) == ARGV[3] then
     if ARGV[5] ~= '' then redis.pcall('PUBLISH', hash, key .. ' ' .. ARGV[5]) end
     value, swapped = '', 1
 end
-local now, at = redis.call('TIME'), string.find(info, 'master_replid:', 1, true)
-return swapped .. ' ' .. now[1] .. ' ' .. now[2] .. ' ' .. born .. string.sub(info, at + 14, at + 53) .. ' ' .. value
+local now = redis.call('TIME')
+return swapped .. ' ' .. now[1] .. ' ' .. now[2] .. ' ' .. born .. history .. ' ' .. value
 """
 _DIGEST: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
+# What the versions of Redis, and hosted servers, say of a command that they withhold.
+_WITHHELD: Final = re.compile("unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I)
 
 Address = tuple[str, int]
 
@@ -77,6 +82,9 @@ class RedisStore(Store):
         self._seeds = [(each.hostname or "localhost", each.port or port) for each in (urlsplit(f"//{host}") for host in hosts.split(","))]
         given = redis.connection.parse_url(f"{scheme}://{credentials}{at}host/{path.strip('/')}?{parts.query}")  # type: ignore[no-untyped-call]
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
+        if "ssl_cert_reqs" in given:
+            # Celery writes CERT_NONE where redis-py wants none.
+            self._options["ssl_cert_reqs"] = given["ssl_cert_reqs"].lower().removeprefix("cert_")
         self._kind = self._options.pop("connection_class", redis.Connection)
         self._sentinel_password = self._options.pop("sentinel_password", None)
         try:
@@ -99,12 +107,13 @@ class RedisStore(Store):
     def _connect(self, timeout: float) -> Any:
         """Try one address. After a failure, the next call tries the next one."""
         moved_to, seeds = self._moved_to, self._seeds
+        each_s = share(timeout, len(seeds))
         try:
             if not self._service:
-                return self._dial(moved_to or seeds[0], timeout)
-            sentinel = self._dial(seeds[0], timeout, db=0, username=None, password=self._sentinel_password)
+                return self._dial(moved_to or seeds[0], each_s)
+            sentinel = self._dial(seeds[0], each_s, db=0, username=None, password=self._sentinel_password)
             try:
-                primary = _ask(sentinel, timeout, "SENTINEL", "get-master-addr-by-name", self._service)
+                primary = _ask(sentinel, each_s, "SENTINEL", "get-master-addr-by-name", self._service)
             finally:
                 sentinel.disconnect()
             if not primary:
@@ -126,11 +135,13 @@ class RedisStore(Store):
             raise Unavailable("the hash has moved to another node of the Cluster") from None
         except redis.AuthenticationError as error:
             raise AuthenticationError(str(error), "check the user and the password") from None
-        except redis.exceptions.NoPermissionError as error:
-            raise UsageError(str(error), f"let an administrator run: {self.setup()}") from None
         except redis.ReadOnlyError:
             self._seeds = [*self._seeds[1:], self._seeds[0]]
             raise Unavailable("this server is a replica; give the URL of the primary") from None
+        except redis.ResponseError as error:
+            if isinstance(error, redis.exceptions.NoPermissionError) or _WITHHELD.search(str(error)):
+                raise UsageError(str(error), f"use a server that has these commands, and allow them: {self.setup()}") from None
+            raise
 
     def _script(self, timeout: float, *arguments: object) -> tuple[bool, Seen]:
         answer = self._run(timeout, "EVALSHA", _DIGEST, 1, self._hash, os.urandom(8).hex(), *arguments)

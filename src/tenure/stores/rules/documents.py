@@ -197,9 +197,10 @@ class Documents:
 
     def _note(self, seen: Seen, sent: float) -> None:
         self.epoch = seen.epoch
-        if seen.now is not None:
-            self._read_at = self.clock()
-            self._least, self._most = seen.now - self._read_at, seen.now + self._clock_step - sent
+        if seen.now is not None and sent >= self._read_at:
+            # A reading is as old as its request: the process may have stood still since, and a token from it would be too low.
+            self._read_at = sent
+            self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
 
     def read(self, key: str) -> Rule[Seen]:
         sent = self.clock()
@@ -235,9 +236,9 @@ class Documents:
         """Read, edit and swap until it holds. A cached document may lead to a swap, but never to an answer."""
         yield Turn(key)
         seen, fresh = self._cache.pop(key, None) or Seen(None, None, None, self.epoch or ""), False
-        if self.clock() - self._read_at > READING_S:
-            seen, fresh = (yield from self.read(key)), True
         while True:
+            while self.clock() - self._read_at > READING_S:
+                seen, fresh = (yield from self.read(key)), True
             began = self.clock()
             try:
                 sent = self._sent.get(key)

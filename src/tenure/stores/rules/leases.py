@@ -15,11 +15,11 @@ from tenure.core.lease_state import local_deadline
 from tenure.core.values import Outcome
 from tenure.stores.rules.documents import Changed, Documents, Draft, Json, Rule
 from tenure.stores.rules.grace import Grace
-from tenure.stores.rules.names import EVERYBODY, NAMES, Names, check_room, happened, holder, remove
+from tenure.stores.rules.names import EVERYBODY, NAMES, Names, check_room, happened, holder, remove, was_revoked
 
 RECORDS: Final = "r/"
 LINE_MAX: Final = 100
-REVOCATIONS_KEPT: Final = 4
+REVOCATIONS_KEPT: Final = 8
 # A grant that is confirmed later is given back. Its swap may have created a document that was used and swept meanwhile.
 CONFIRM_S: Final = 60.0
 _COUNTERS: Final = {Outcome.COMPLETED: "completed", Outcome.FAILED: "failed", Outcome.LOST: "failed"}
@@ -279,12 +279,12 @@ class LeaseRules:
 
     def _why_gone(self, hold: Hold, body: Json) -> LossReason:
         mine = holder(body, hold.entry["id"]) or {}
-        return LossReason.REVOKED if "revoked" in mine or happened(body, "revoked", hold.entry["token"]) else LossReason.NOT_HELD
+        return LossReason.REVOKED if "revoked" in mine or was_revoked(body, hold.entry["token"]) else LossReason.NOT_HELD
 
     def _come_back(self, hold: Hold, draft: Draft) -> Json | None:
         """Write a holder back that the store has forgotten, unless the name was granted since: the grace period may be off or skipped."""
         body, mine = draft.body, dict(hold.entry, back=True)
-        if draft.seen.epoch in (hold.epoch, body.get("epoch")) or happened(body, "revoked", mine["token"]):
+        if draft.seen.epoch in (hold.epoch, body.get("epoch")) or was_revoked(body, mine["token"]):
             return None
         rivals = [each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])]
         if any(other["token"] > mine["token"] and "back" in other for other in rivals):
@@ -338,7 +338,7 @@ class LeaseRules:
         def edit(draft: Draft) -> int:
             body = draft.body
             if revocation in body.get("revocations", ()):
-                return int(body["revocations"][revocation])
+                return len(body["revocations"][revocation])
             self.names.tidy(body)
             live = [each for each in body.get("holders", ()) if slot in (None, each["slot"]) and "ended" not in each]
             found = [each for each in live if force or "revoked" not in each]
@@ -348,7 +348,8 @@ class LeaseRules:
                 if force:
                     self.names.drop(body, entry)
             if found:
-                body["revocations"] = dict([*body.get("revocations", {}).items(), (revocation, len(found))][-REVOCATIONS_KEPT:])
+                tokens = [entry["token"] for entry in found]
+                body["revocations"] = dict([*body.get("revocations", {}).items(), (revocation, tokens)][-REVOCATIONS_KEPT:])
                 draft.wake = EVERYBODY
             return len(found)
 

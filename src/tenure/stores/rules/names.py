@@ -7,7 +7,7 @@ It is ``back`` if it has written itself back after the store forgot it.
 ``unsettled``: the record and the token of each write that a former holder may still make.
 ``line``: the waiters, each with ``id`` and ``node``. ``turn``: a stamp, within which the first must answer.
 ``candidates``, ``revision``, ``claimed``, ``elected``: see ``candidates.py``.
-``revocations``: the newest ones, each with the number of leases that it ended.
+``revocations``: the newest ones, each with the tokens of the leases that it ended.
 ``events``: the newest ones. ``forgot``: the number of the last event that was dropped.
 """
 
@@ -38,6 +38,10 @@ def holder(body: Json, acquisition: str) -> Json | None:
 
 def happened(body: Json, kind: EventKind, token: int) -> bool:
     return any(event["kind"] == kind and event["token"] == token for event in body.get("events", ()))
+
+
+def was_revoked(body: Json, token: int) -> bool:
+    return any(token in tokens for tokens in body.get("revocations", {}).values())
 
 
 def remove(body: Json, field: str, entry: object) -> None:
