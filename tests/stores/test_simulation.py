@@ -59,7 +59,8 @@ BREAKS: dict[str, tuple[str, object, str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("broken", BREAKS)
+# The last two take hundreds of seeds.
+@pytest.mark.parametrize("broken", [*list(BREAKS)[:-2], *(pytest.param(each, marks=pytest.mark.long) for each in list(BREAKS)[-2:])])
 def test_broken_rule_is_found(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, method, instead = BREAKS[broken]
     monkeypatch.setattr(owner, method, instead)
