@@ -113,7 +113,8 @@ class World:
 
     def forget(self) -> None:
         """The store loses all writes, the last ones, or none."""
-        self.documents, self.epoch = dict(self.random.choice([{}, self.documents, self.random.choice(self.earlier[-8:])])), f"epoch {self.now}"
+        left = self.random.choice([{}, self.random.choice(self.earlier[-8:]), self.documents])
+        self.documents, self.epoch = dict(left), f"epoch {self.now}"
 
     def _delay_s(self) -> float:
         return self.random.uniform(0.5, 5) if self.random.random() < 0.03 else self.random.uniform(0.001, 0.03)

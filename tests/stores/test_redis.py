@@ -124,15 +124,15 @@ def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
 
 @pytest.mark.long
 def test_holder_keeps_its_name_through_eviction() -> None:
-    with Redis("maxmemory-policy allkeys-random").running() as own:
-        with tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
-            lease = one.acquire("job", auto_extend=True)
-            assert lease is not None
-            own.ask("CONFIG", "SET", "maxmemory", 1)
-            eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the hash is evicted")
-            own.ask("CONFIG", "SET", "maxmemory", 0)
-            assert other.acquire("job") is None
-            assert lease.release()
+    own = Redis("maxmemory-policy allkeys-random")
+    with own.running(), tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
+        lease = one.acquire("job", auto_extend=True)
+        assert lease is not None
+        own.ask("CONFIG", "SET", "maxmemory", 1)
+        eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the hash is evicted")
+        own.ask("CONFIG", "SET", "maxmemory", 0)
+        assert other.acquire("job") is None
+        assert lease.release()
 
 
 @pytest.mark.long

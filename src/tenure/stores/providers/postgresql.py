@@ -71,7 +71,8 @@ _SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
 _SETTINGS: Final = """SELECT to_regclass('tenure_documents') IS NOT NULL, pg_is_in_recovery(), pg_backend_pid(),
     current_setting('fsync') = 'off' OR current_setting('synchronous_commit') = 'off',
     EXISTS (SELECT FROM pg_stat_replication) AND current_setting('synchronous_standby_names') = '', (
-    SELECT min(relnamespace::regnamespace::text) FROM pg_class WHERE relname = 'tenure_documents' AND has_table_privilege(oid, 'UPDATE'))"""
+    SELECT min(nspname::text) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relname = 'tenure_documents' AND nspname <> ALL (current_schemas(true)) AND has_table_privilege(c.oid, 'UPDATE'))"""
 # Parameters for the pools of Prisma, Supabase and asyncpg.
 _FOREIGN: Final = re.compile(r"(pgbouncer|connection_limit|pool_timeout|supa|(prepared_)?statement_cache_size)=")
 _DUPLICATE: Final = (b"42P07", b"42710", b"23505")
