@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib.metadata
 import itertools
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -192,7 +193,7 @@ def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(u
 @pytest.mark.parametrize("fenced", [False, True])
 def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
     def slow(*asked: Any) -> tuple[bool, Seen]:
-        time.sleep(0.02)
+        threading.Event().wait(0.02)  # the way to a distant server
         return _swap(*asked)
 
     async def burst() -> None:
