@@ -4,12 +4,11 @@ Two more run in part: ``systemctl enable`` without ``--now``, and ``kubectl exec
 """
 
 NOT_RUN = {
-    "needs a Docker engine, or a Mac": ("docker build ", "docker compose ", "cibuildwheel "),
+    "needs a Docker engine": ("docker build ", "docker compose "),
     "needs cert-manager, which runs in containers": ("apiVersion: cert-manager.io/",),
     "needs the network or compiles; .ci/run, tox and tests/packaging install and build in their own words": (
         "python -m venv .venv ",
         "python -m pip install ",
-        "python -m build --sdist",
         "python3 -m venv /opt/tenure ",
         "pip install '.[",
     ),

@@ -6,53 +6,18 @@ import os
 import subprocess
 import sys
 import sysconfig
-import tarfile
-import zipfile
-from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from tests.house import ROOT
+from tests.packaging.support_build import Built
+
 COMPILED = [path.stem for path in sorted((ROOT / "ext" / "cluster").glob("*.pyx"))]
 
 # Building compiles: give it time on a busy machine.
 pytestmark = pytest.mark.timeout(900)
-
-
-@dataclass(frozen=True)
-class Built:
-    sdist: Path
-    wheel: Path
-
-    def sdist_names(self) -> set[str]:
-        """Paths inside the sdist, without its top directory."""
-        with tarfile.open(self.sdist) as archive:
-            return {name.partition("/")[2] for name in archive.getnames()}
-
-    def wheel_names(self) -> set[str]:
-        with zipfile.ZipFile(self.wheel) as archive:
-            return set(archive.namelist())
-
-
-@pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
-    """The sdist, and the wheel made from it: what is not in the sdist cannot be in the wheel."""
-    directory = tmp_path_factory.mktemp("dist")
-    result = subprocess.run(
-        [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(directory), str(ROOT)],
-        capture_output=True,
-        text=True,
-        cwd=directory,
-        # Four times as fast. All other tests run the optimized modules.
-        env={**os.environ, "CFLAGS": "-O0"},
-        check=False,
-    )
-    assert result.returncode == 0, (result.stdout + result.stderr)[-4000:]
-    (sdist,) = directory.glob("*.tar.gz")
-    (wheel,) = directory.glob("*.whl")
-    return Built(sdist, wheel)
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +81,7 @@ def test_the_sdist_holds_the_sources_and_nothing_generated(built: Built) -> None
         "ext/cluster/__init__.pxd",
         "README.md",
         "CHANGELOG.md",
+        "SECURITY.md",
         "LICENSE",
         "tox.ini",
         "docs/protocol.md",
@@ -130,11 +96,7 @@ def test_the_sdist_holds_the_sources_and_nothing_generated(built: Built) -> None
 
 
 def test_the_wheel_says_what_it_needs(built: Built) -> None:
-    with zipfile.ZipFile(built.wheel) as archive:
-        (name,) = [name for name in archive.namelist() if name.endswith(".dist-info/METADATA")]
-        metadata = archive.read(name).decode()
-        (entries,) = [name for name in archive.namelist() if name.endswith(".dist-info/entry_points.txt")]
-        scripts = archive.read(entries).decode()
+    metadata, scripts = built.metadata(), built.metadata("entry_points.txt")
     assert "Requires-Dist: pysyncobj==0.3.17" in metadata
     assert "Requires-Dist: msgpack" in metadata
     assert "Requires-Dist: uvloop" in metadata

@@ -1,0 +1,34 @@
+"""Prepares this checkout for a release: ``python .ci/prepare_release.py REPOSITORY_URL GIT_REF``.
+
+It checks that a tag, the version and the changelog agree. Then it writes the repository's address into the package's metadata. It also
+makes the README's links absolute, because a package index shows that page without the files beside it.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+
+def main(repository: str, ref: str) -> None:
+    project, readme = Path("pyproject.toml"), Path("README.md")
+    (version,) = re.findall(r'^version = "(.+)"$', project.read_text(), re.MULTILINE)
+    name = ref.split("/", 2)[2]
+    if ref.startswith("refs/tags/"):
+        if name != f"v{version}":
+            sys.exit(f"the tag is {name}, but pyproject.toml has the version {version}. Make them agree")
+        if not re.search(rf"^## {re.escape(version)} \(\d{{4}}-\d\d-\d\d\)$", Path("CHANGELOG.md").read_text(), re.MULTILINE):
+            sys.exit(f"CHANGELOG.md has no date for {version}. Write its heading as: ## {version} (YYYY-MM-DD)")
+
+    def absolute(link: re.Match[str]) -> str:
+        return f"{link[1]}({repository}/{'raw' if link[1].startswith('!') else 'blob'}/{name}/{link[2]})"
+
+    readme.write_text(re.sub(r"(!?\[[^\]]*\])\((?!#)([^)\s]+)\)", absolute, readme.read_text()))
+    pages = {"Source": "", "Documentation": f"/blob/{name}/docs/README.md", "Changelog": f"/blob/{name}/CHANGELOG.md", "Issues": "/issues"}
+    with project.open("a") as file:
+        file.write("\n[project.urls]\n" + "".join(f'{title} = "{repository}{path}"\n' for title, path in pages.items()))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
