@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,10 +18,13 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.testing import NodeGroup, NodeProcess
 from tests.house import ROOT
 from tests.support import eventually
+from tests.system.support_run_log import Run, judge
 
 pytestmark = pytest.mark.shows("J3")
 
 WITHIN_S = 30.0
+# The first commit with format levels. Every later one must run beside it.
+EARLIEST = "f9e4a98"
 
 
 @pytest.mark.parametrize("role", ["peer", "client"])
@@ -44,9 +48,20 @@ def build_next_release(directory: Path) -> dict[str, str]:
         shutil.copy(ROOT / file, directory)
     limits = directory / "cluster/protocol/limits.py"
     limits.write_text(limits.read_text().replace(f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"))
+    return build(directory)
+
+
+def build(directory: Path) -> dict[str, str]:
     command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
     subprocess.run(command, cwd=directory, env={**os.environ, "CFLAGS": "-O0"}, check=True)
     return {"PYTHONPATH": str(directory / "src")}
+
+
+def wait_until_it_votes(coordinator: tenure.Coordinator, node: NodeProcess) -> None:
+    def has_caught_up() -> bool:
+        return any(each.node_id == node.address and each.connected and each.voter for each in coordinator.members.list())
+
+    eventually(has_caught_up, WITHIN_S, f"{node.address} is back")
 
 
 class Update:
@@ -65,11 +80,7 @@ class Update:
     def level_with_leader(self, node: NodeProcess) -> int:
         """Let this node lead and grant a name. Returns the level of the group."""
         coordinator = self._coordinator
-
-        def has_caught_up() -> bool:
-            return any(each.node_id == node.address and each.connected and each.voter for each in coordinator.members.list())
-
-        eventually(has_caught_up, WITHIN_S, f"{node.address} is back")
+        wait_until_it_votes(coordinator, node)
         coordinator.transfer_leadership(node.address)
         assert coordinator.acquire("held") is None
         lease = coordinator.acquire("job")
@@ -111,3 +122,76 @@ def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
         update.restart(last, newer)
         assert update.level_with_leader(last) == FORMAT_LEVEL + 1
         assert held.release()
+
+
+def build_earliest_commit(directory: Path) -> dict[str, str]:
+    archive = subprocess.run(["git", "archive", EARLIEST], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout lacks the commit {EARLIEST}")
+    directory.mkdir()
+    subprocess.run(["tar", "-x"], cwd=directory, input=archive.stdout, check=True)
+    return build(directory)
+
+
+class Clients(ExitStack):
+    """Processes of ``program_any_release.py``, by label."""
+
+    def __init__(self, directory: Path, nodes: str) -> None:
+        super().__init__()
+        self._directory, self._nodes = directory, nodes
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def add(self, label: str, environ: dict[str, str]) -> None:
+        command = [sys.executable, str(Path(__file__).with_name("program_any_release.py")), self._nodes, label]
+        with (self._directory / label).open("wb") as output:
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, env={**os.environ, **environ})
+        self.processes[label] = self.enter_context(process)
+        self.callback(process.kill)
+
+    def said(self, label: str, kind: str) -> list[list[str]]:
+        return [line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)]
+
+    def go_on(self) -> None:
+        """Wait until each has made a hundred more runs."""
+        goals = {label: len(self.said(label, "run")) + 100 for label in self.processes}
+        eventually(lambda: all(len(self.said(label, "run")) >= goal for label, goal in goals.items()), 120.0, "all clients go on")
+
+    def end(self) -> None:
+        for process in self.processes.values():
+            process.communicate(timeout=WITHIN_S)
+            assert process.returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> None:
+    old = build_earliest_commit(tmp_path / "earliest")
+    group = NodeGroup(tmp_path)
+    modules = [node.module for node in group.nodes]
+    for node in group.nodes:
+        node.module, node.environ = "tenure", old
+    with group, Clients(tmp_path, group.endpoints) as clients, tenure.connect(group.endpoints, role="admin", timeout=60) as coordinator:
+        for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
+            clients.add(label, environ)
+        clients.go_on()
+        for node, module in zip(group.nodes, modules, strict=True):
+            node.stop()
+            clients.go_on()
+            node.module = module
+            Update(group, coordinator).restart(node, {})
+            wait_until_it_votes(coordinator, node)
+            coordinator.transfer_leadership(node.address)
+            clients.go_on()
+        assert coordinator.status().format_level == FORMAT_LEVEL
+        clients.end()
+        written = {key: record.value.decode() for key, record in coordinator.records.list("written/")}
+
+    for label in clients.processes:
+        assert clients.said(label, "source")[0][0].startswith(old["PYTHONPATH"]) == label.startswith("old")
+    runs = [(label, *said) for label in clients.processes for said in clients.said(label, "run")]
+    assert sorted(int(run[1]) for run in runs) == list(range(1, len(runs) + 1))
+    assert written == {f"written/{number}": label for label, number, *_ in runs}
+    assert judge(Run(0, int(token), float(began), float(end)) for _, _, token, began, end in runs).good
+    times = [due for label in clients.processes for (due,) in clients.said(label, "due")]
+    assert 0 < len(times) == len(set(times))
+    sys.stdout.write(f"{len(runs)} runs and {len(times)} scheduled times\n")
