@@ -1,32 +1,24 @@
-"""The programs of docs/ko.md, the quick start in Korean, run as they stand.
-
-Knows: what each prints. Must not know: how names are granted.
-"""
+"""The program of docs/ko.md, the quick start in Korean, runs as it stands."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, the_one_of
-
-PAGE = "docs/ko.md"
-
-
-def test_every_program_is_run_here() -> None:
-    assert set(examples(PAGE)) == {"first", "three"}
+from tests.support import eventually
 
 
-def test_one_process_writes_the_report(tmp_path: Path) -> None:
+def test_one_of_two_bills_and_the_other_goes_on(tmp_path: Path) -> None:
+    (program,) = examples("docs/ko.md").values()
     with Reader(tmp_path) as reader:
-        reader.save("first.py", examples(PAGE)["first"])
-        the_one_of([reader.start("python first.py")], "완료: 월요일 보고서\n")
-
-
-def test_one_of_three_checks_orders_and_another_takes_over(tmp_path: Path) -> None:
-    with Reader(tmp_path) as reader:
-        reader.save("orders.py", examples(PAGE)["three"])
-        processes = [reader.start(line) for line in typed("docs/ko.md", "orders.py").splitlines()]
-        leader = the_one_of(processes, "새 주문을 확인합니다")
-        leader.end()
-        the_one_of([process for process in processes if process is not leader], "새 주문을 확인합니다")
+        reader.save("billing.py", program)
+        processes = [reader.start(typed("docs/ko.md", "python billing.py")) for _ in range(2)]
+        run_now = typed("docs/ko.md", "tenure jobs run")
+        eventually(lambda: reader.start(run_now).process.wait(60) == 0, 60.0, "the job is registered")
+        first = the_one_of(processes, "고객 1 청구")
+        first.end()
+        second = the_one_of([process for process in processes if process is not first], "청구")
+        billed = re.findall(r"고객 (\d+)", first.printed() + second.printed())
+        assert list(map(int, billed)) == list(range(1, len(billed) + 1))

@@ -53,7 +53,7 @@ def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
     (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
     data, old = tmp_path / "tenure-data", tmp_path / "old"
     with Operator(tmp_path) as operator:
-        for line in typed("README.md", "tenure node").splitlines():
+        for line in typed("docs/setups.md", "tenure node").splitlines():
             operator.type(line)
         operator.wait_for_a_leader()
         for line in lines:

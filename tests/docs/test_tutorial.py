@@ -1,53 +1,71 @@
-"""The programs of docs/tutorial.md run as they stand, and show what the page says.
-
-Knows: what each prints, and who takes over. Must not know: how names are granted.
-"""
+"""The programs of docs/tutorial.md run as they stand, and show what the page says. Only the shop is quicker."""
 
 from __future__ import annotations
 
 import re
+import signal
+import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, Terminal, the_one_of
+from tests.support import eventually
+from tests.support_cluster import free_ports
 
-PAGE = "docs/tutorial.md"
+EXAMPLES = examples("docs/tutorial.md")
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    with Reader(tmp_path) as reader:
+        reader.save("shop.py", EXAMPLES["shop"].replace("SECONDS = 0.4", "SECONDS = 0.1"))
+        reader.save("billing.py", EXAMPLES["billing"])
+        yield reader
 
 
 def test_every_program_is_run_here() -> None:
-    assert set(examples(PAGE)) == {"alone", "named", "three", "numbered", "machines"}
+    assert set(EXAMPLES) == {"shop", "billing", "test_billing", "machines"}
 
 
-@pytest.mark.parametrize("name", ["alone", "named"])
-def test_one_process_sends_invoices(name: str, tmp_path: Path) -> None:
-    with Reader(tmp_path) as reader:
-        reader.save("invoices.py", examples(PAGE)[name])
-        process = reader.start("python invoices.py")
-        the_one_of([process], "invoice 2 is sent")
-        assert sent(process)[:2] == [1, 2]
+def bill_through_a_kill(reader: Reader, processes: list[Terminal], run_now: str) -> None:
+    eventually(lambda: reader.start(run_now).process.wait(60) == 0, 60.0, "the job is registered")
+    the_one_of(processes, "customer 2 is charged").end(signal.SIGKILL)
+    the_one_of(processes, "customer 20 has a receipt")
+    assert sorted(int(file.read_text()) for file in reader.directory.glob("charges/*")) == list(range(1, 21))
+    receipts = re.findall(r"customer (\d+) has a receipt", "".join(process.printed() for process in processes))
+    assert len(receipts) == len(set(receipts)) >= 19
 
 
-@pytest.mark.parametrize(("name", "goes_on"), [("three", False), ("numbered", True), ("machines", True)])
-def test_one_of_three_sends_and_another_takes_over(name: str, goes_on: bool, tmp_path: Path) -> None:
-    with Reader(tmp_path) as reader:
-        reader.save("invoices.py", examples(PAGE)[name])
-        processes = [reader.start(lines) for lines in three_terminals(name)]
-        sender = the_one_of(processes, "invoice 2 is sent")
-        sender.end()
-        successor = the_one_of([process for process in processes if process is not sender], "is sent")
-        # A number that was taken just before the end may be missing, as the page says. None comes twice.
-        assert sent(successor)[0] - sent(sender)[-1] in (1, 2) if goes_on else sent(successor)[0] == 1
+def test_laptop_bills_through_a_kill_and_shows_it(reader: Reader) -> None:
+    pytest.importorskip("uvicorn")
+    start = typed("docs/tutorial.md", "tenure.db python billing.py")
+    bill_through_a_kill(reader, [reader.start(start), reader.start(start)], typed("docs/tutorial.md", "tenure jobs run"))
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    third = f"{start.splitlines()[0]} TENURE_WEB_LISTEN={address}\n"
+    # The exit status is 1 if the kill has left a doubt.
+    assert "billing" in reader.run(third + typed("docs/tutorial.md", "tenure jobs list") + " || [ $? = 1 ]")
+    reader.start(third + typed("docs/tutorial.md", "tenure web"))
+
+    def answers() -> bool:
+        with suppress(OSError), urllib.request.urlopen(f"http://{address}/healthz"):
+            return True
+        return False
+
+    eventually(answers, 30.0, "the page answers")
 
 
-def three_terminals(name: str) -> list[str]:
-    if name != "machines":
-        return typed("docs/tutorial.md", "invoices.py 0").splitlines()
-    first = typed("docs/tutorial.md", "SHOP_SECRET").replace("…", "5e" * 32)
-    machines = [first.replace("10.0.0.1", f"10.0.0.{number}", 1) for number in (1, 2, 3)]
-    return [re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", lines) for lines in machines]
+def test_its_own_test_passes(reader: Reader) -> None:
+    reader.save("test_billing.py", EXAMPLES["test_billing"])
+    assert "1 passed" in reader.run(typed("docs/tutorial.md", "pytest"))
 
 
-def sent(process: Terminal) -> list[int]:
-    return [int(number) for number in re.findall(r"^invoice (\d+) is sent$", process.printed(), re.MULTILINE)]
+def test_three_machines_bill_through_a_kill(reader: Reader) -> None:
+    reader.save("billing.py", EXAMPLES["machines"])
+    reader.save("shop.secret", "5e" * 32 + "\n")
+    first = re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", typed("docs/tutorial.md", "OWN_ADDRESS"))
+    processes = [reader.start(first.replace("7101 python", f"710{number} python")) for number in (1, 2, 3)]
+    bill_through_a_kill(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run billing")
