@@ -18,7 +18,6 @@ USES = {
     "import tenure.integrations.opentelemetry": ("opentelemetry", "opentelemetry"),
     "import tenure.integrations.starlette": ("starlette", "starlette"),
     "tenure.observe.metrics.PrometheusMetrics()": ("prometheus_client", "prometheus"),
-    "tenure.leader_scheduled(tenure.LeaderElector(tenure.local()), 'job', cron='* * * * *')": ("cronsim", "cron"),
 }
 
 

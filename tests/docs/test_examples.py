@@ -24,7 +24,7 @@ def test_every_example_is_run_here() -> None:
     assert {"electors", "fencing", "security"} <= elsewhere
 
 
-def test_the_job_bills_every_customer_through_a_kill(tenure_group: NodeGroup, tenure_coordinator: tenure.Coordinator, tmp_path: Path) -> None:
+def test_job_bills_everybody_through_a_kill(tenure_group: NodeGroup, tenure_coordinator: tenure.Coordinator, tmp_path: Path) -> None:
     assert len([line for line in EXAMPLES["billing"].splitlines() if line]) <= 10
     with Reader(tmp_path, TENURE_CONNECT=tenure_group.endpoints) as reader:
         reader.save("shop.py", SHOP)

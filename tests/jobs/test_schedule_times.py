@@ -206,7 +206,6 @@ def test_a_callable_that_gives_an_async_schedule_nothing_to_await_is_said(caplog
 
 def first_run(cron: str, zone: object = "UTC") -> str:
     """The first time after noon of Saturday, 28 March 2026, the day before Europe's clocks change."""
-    pytest.importorskip("cronsim")
     noon_ms = round(datetime(2026, 3, 28, 12, tzinfo=timezone.utc).timestamp() * 1000)
     return f"{moment(Cron(cron, zone_of(zone)).after(noon_ms), timezone.utc):%Y-%m-%d %H:%M}"
 

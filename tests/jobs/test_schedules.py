@@ -40,7 +40,6 @@ def test_the_times_of_an_interval_are_its_multiples() -> None:
 
 
 def test_the_times_of_a_cron_expression_are_in_utc() -> None:
-    pytest.importorskip("cronsim")
     ticks = _schedule_times.Cron("30 4 * * *", timezone.utc)
     at = MIDNIGHT_MS + 4 * HOUR_MS + HOUR_MS // 2
     assert [ticks.after(MIDNIGHT_MS + 7), ticks.after(at - 1), ticks.after(at)] == [at, at, at + 24 * HOUR_MS]
@@ -113,7 +112,6 @@ def test_what_makes_no_schedule_is_refused_at_once(given: dict[str, Any], says: 
 
 @pytest.mark.parametrize("cron", ["", "a b c d e", "0 0 30 2 *", "60 * * * *", 7])
 def test_a_bad_cron_expression_is_refused(cron: Any) -> None:
-    pytest.importorskip("cronsim")
     coordinator: Any = StubCoordinator()
     with pytest.raises(UsageError, match="cron"):
         leader_scheduled(tenure.LeaderElector(coordinator), "job", cron=cron)

@@ -30,7 +30,7 @@ def python(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([sys.executable, "-m", "venv", str(directory)], check=True)
     python = directory / "bin" / "python"
     site = directory / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
-    for name in ("pysyncobj", "msgpack"):
+    for name in ("pysyncobj", "msgpack", "cronsim"):
         spec = find_spec(name)
         assert spec is not None
         assert spec.origin is not None

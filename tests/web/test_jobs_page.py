@@ -15,7 +15,6 @@ from tests.web.support_browser import Browser
 from tests.web.support_shop import shop
 
 pytest.importorskip("fastapi")
-pytest.importorskip("cronsim")
 ENTER, ESCAPE, TAB = "\ue007", "\ue00c", "\ue004"
 FITS = "return document.documentElement.scrollWidth <= innerWidth"
 

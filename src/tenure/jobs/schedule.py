@@ -95,7 +95,7 @@ def leader_scheduled(
         elector: its coordinator and options are used, except for ``wait_time``.
         name: the name to lead. The record ``schedule:<name>`` says which time was run for last.
         every: seconds, 0.1 s to 366 days: the multiples of it since 1970, UTC.
-        cron: five fields or a name like ``@daily``, in ``timezone``; needs the extra ``cron``. Give either ``every`` or ``cron``.
+        cron: five fields or a name like ``@daily``, in ``timezone``. Give either ``every`` or ``cron``.
         timezone: the time zone of ``cron``, such as ``"Europe/Berlin"``. A local time that a clock change leaves out runs when the new time
             begins; a daily time that comes twice runs the first time only.
         jitter: seconds, 0 s to 1 day. Each process waits a random part of it before it asks for the name.

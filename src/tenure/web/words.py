@@ -41,7 +41,7 @@ def _every(ms: int) -> str:
 
 @functools.lru_cache(maxsize=4096)
 def _cron(expression: str) -> str | None:
-    with contextlib.suppress(UsageError, ImportError):
+    with contextlib.suppress(UsageError):
         return Cron(expression, timezone.utc).words()
     return None
 

@@ -36,7 +36,7 @@ class JobState:
     Attributes:
         kind: ``"job"``, ``"schedule"`` for ``leader_scheduled``, ``"celery"`` for an entry of beat, or ``"apscheduler"``.
         times: when it runs, for people. None: a job that only runs what is submitted.
-        next_run: None if it is paused, has no further time, or this process lacks the extra ``cron``.
+        next_run: None if it is paused, or has no further time.
         below: versions below this one are paused; 0 if there is no such pause.
         requested: ``run_now`` was called, and no run has begun since.
         version: of a job, in the process that registered last. A started job registers again every five minutes.
@@ -94,7 +94,7 @@ class About:
 
     def next_ms(self, now_ms: int) -> int | None:
         # This process may lack the extra or the time zone.
-        with contextlib.suppress(UsageError, ImportError):
+        with contextlib.suppress(UsageError):
             zone = zone_of(self.zone) if self.cron else zone_of("UTC")
             return Plan(self.every_ms and self.every_ms / 1000, self.cron, 0, "none", zone).after(now_ms)
         return None

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime, timezone, tzinfo
-from typing import Any, Final, Literal, get_args
+from typing import Final, Literal, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import cronsim
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
-from tenure.core.runtime.extras import extra
 
 CatchUp = Literal["latest", "none", "all"]
 # The pause after an outage.
@@ -48,9 +49,6 @@ class Cron:
     """The times of a cron expression, in one time zone. cronsim decides what happens when its clocks change."""
 
     def __init__(self, expression: object, zone: tzinfo) -> None:
-        with extra("cron"):
-            import cronsim
-        self._make: Any = cronsim.CronSim
         if not isinstance(expression, str):
             raise UsageError(f"cron is {type(expression).__name__}", 'give a text such as "30 4 * * *"')
         self._expression = _NICKNAMES.get(expression.strip().lower(), expression)
@@ -69,11 +67,11 @@ class Cron:
 
     def after(self, at_ms: int) -> int:
         # In the hour that comes twice, cronsim may begin with a time of its first pass, which is over.
-        times = map(_ms, self._make(self._expression, moment(at_ms, self._zone)))
+        times = map(_ms, cronsim.CronSim(self._expression, moment(at_ms, self._zone)))
         return next(time_ms for time_ms in times if time_ms > at_ms)
 
     def newest(self, at_ms: int) -> int:
-        found = _ms(next(self._make(self._expression, moment(at_ms + 1000, self._zone), reverse=True)))
+        found = _ms(next(cronsim.CronSim(self._expression, moment(at_ms + 1000, self._zone), reverse=True)))
         # Backwards it overlooks those times.
         while (later := self.after(found)) <= at_ms:
             found = later
@@ -81,7 +79,7 @@ class Cron:
 
     def words(self) -> str:
         """Such as "At 02:00 every day"."""
-        return str(self._make(self._expression, moment(0, self._zone)).explain())
+        return str(cronsim.CronSim(self._expression, moment(0, self._zone)).explain())
 
 
 def _ms(moment: datetime) -> int:
