@@ -48,7 +48,8 @@ def main() -> None:
         from tenure.integrations import apscheduler
 
         with tenure.connect(NODES) as coordinator:
-            run(apscheduler.BlockingScheduler(coordinator=coordinator, timezone="UTC"), work, "jobs.sqlite")
+            options = tenure.ElectionOptions(lease_time=LEASE_S)
+            run(apscheduler.BlockingScheduler(coordinator=coordinator, leader_options=options, timezone="UTC"), work, "jobs.sqlite")
 
 
 if __name__ == "__main__":

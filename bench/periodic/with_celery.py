@@ -22,6 +22,7 @@ app.conf.beat_schedule = {
 app.conf.beat_sync_every = 1
 # By default, RedBeat's lock outlives a killed process by 25 minutes.
 app.conf.redbeat_lock_timeout = LEASE_S
+app.conf.tenure_beat_lease_time = LEASE_S
 app.conf.beat_max_loop_interval = 1
 
 

@@ -91,7 +91,7 @@ def test_the_version_of_the_command_is_shown_with_the_lease(locks: Locks, coordi
     assert (refused.returncode, "worker_version" in refused.stderr) == (2, True)
 
 
-@pytest.mark.parametrize(("minimum", "lease_time"), [("0", 15), ("90", 90)])
+@pytest.mark.parametrize(("minimum", "lease_time"), [("0", 10), ("90", 90)])
 def test_the_default_lease_is_short_and_covers_the_minimum(
     locks: Locks, coordinator: api.Coordinator, minimum: str, lease_time: int
 ) -> None:

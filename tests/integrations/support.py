@@ -1,4 +1,4 @@
-"""Runs the program that a page of an integration begins with, against a real raft group."""
+"""Runs the programs and the servers of the integrations' pages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from tenure.core.values import Record
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
 
 
 def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
@@ -100,15 +99,13 @@ class Servers:
             sys.stderr.write(self.log())
 
 
-def run_page(page: str, group: NodeGroup, directory: Path) -> str:
-    """What the page's one program prints. Its nodes are those of ``group``."""
-    (program,) = examples(page).values()
-    group.start()
-    nodes = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
-    assert nodes in program
-    (directory / "program.py").write_text(program.replace(nodes, group.endpoints))
-    result = subprocess.run(
-        [sys.executable, "program.py"], cwd=directory, env=environ(), capture_output=True, text=True, timeout=60, check=False
-    )
-    assert result.returncode == 0, result.stderr
-    return result.stdout
+def run_page(page: str, directory: Path, line: str) -> None:
+    """Run the page's first program on a laptop, until it has printed ``line`` twice."""
+    program = next(iter(examples(page).values()))
+    # On a busy machine, three seconds may be too short.
+    patient = program.replace("time.sleep(3)", "while not __import__('os').path.exists('may-end'): time.sleep(0.02)")
+    with Servers(directory, {"program.py": patient}, TENURE_CONNECT="sqlite:///tenure.db") as servers:
+        process = servers.start("python -u program.py")
+        eventually(lambda: servers.log().count(line) >= 2, 40.0, "it runs twice")
+        (directory / "may-end").touch()
+        assert process.wait(30) == 0

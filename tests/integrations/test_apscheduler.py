@@ -17,9 +17,11 @@ import pytest
 
 import tenure
 from tests.cli.support_cli import environ
+from tests.docs.markdown import examples
 from tests.integrations.support import lose_a_reply, run_page
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
+from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("apscheduler")
 pytest.importorskip("sqlalchemy")
@@ -327,8 +329,13 @@ def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeyp
         assert len(ran) == 1
 
 
-def test_the_program_of_the_page_runs(tenure_group: NodeGroup, tmp_path: Path) -> None:
-    assert run_page("docs/integrations/apscheduler.md", tenure_group, tmp_path).count("report written\n") >= 2
+def test_the_program_of_the_page_runs(tmp_path: Path) -> None:
+    run_page("docs/integrations/apscheduler.md", tmp_path, "report written")
+
+
+def test_unit_test_of_the_page_passes(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/apscheduler.md").items()})
+    assert "1 passed" in result.stdout, result.stdout + result.stderr
 
 
 def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from tests.docs.support_terminals import Reader, Terminal, ports_of
 from tests.integrations.support import lose_a_reply
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
+from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("celery")
 
@@ -197,7 +198,7 @@ app.conf.worker_prefetch_multiplier = 1
 """
 # Parts of the page's program, and what stands there in the test.
 SLOWLY = {
-    "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103": "{nodes}",
+    "connect(": "connect('{nodes}', ",
     "    return f": "    import threading; threading.Event().wait(1)\n    return f",
 }
 
@@ -242,6 +243,12 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
     assert log.read_text().count(": None") == 40 - len(times)
 
 
+def test_unit_tests_of_the_page_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_CONNECT", "local")
+    result = run_pytest(tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/celery.md").items()})
+    assert "2 passed" in result.stdout, result.stdout + result.stderr
+
+
 # The first try fails. The retry ends only when the test lets it.
 FAILS_ONCE = """\
     import os, threading
@@ -262,7 +269,7 @@ def test_retry_of_the_pages_task_runs_and_ends_before_its_worker(changes: dict[s
     (tmp_path / "messages").mkdir()
     (tmp_path / "app.py").write_text(WORKERS)
     program = examples("docs/integrations/celery.md")["tasks"]
-    for part, instead in {next(iter(SLOWLY)): tenure_group.endpoints, "    return f": FAILS_ONCE, **changes}.items():
+    for part, instead in {"connect(": f"connect({tenure_group.endpoints!r}, ", "    return f": FAILS_ONCE, **changes}.items():
         assert part in program
         program = program.replace(part, instead)
     (tmp_path / "tasks.py").write_text(program)

@@ -409,7 +409,7 @@ beat = celery.Scheduler(Celery(broker="memory://"))
 beat.tick()
 from tenure.integrations.django import coordinator
 from tenure.testing import eventually
-eventually(lambda: {lease.name for lease in coordinator.leases()} == {"apscheduler", "celery-beat"}, 20)
+eventually(lambda: {lease.name: lease.lease_time for lease in coordinator.leases()} == {"apscheduler": 10, "celery-beat": 10}, 20)
 beat.close()
 background.shutdown()
 """

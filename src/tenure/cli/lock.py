@@ -21,7 +21,7 @@ from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, complain,
 from tenure.cli.options import CLIENT, Option, Parser, count, open_coordinator_async, seconds
 from tenure.cli.output import printable
 from tenure.core.errors import CoordinationError, LeaseLostError, UsageError
-from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, WAIT_MAX_S
+from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, WAIT_MAX_S
 from tenure.core.runtime.env import boot_clock
 from tenure.core.values import Outcome
 
@@ -49,7 +49,6 @@ examples:
   {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
 """
 
-LEASE_S = 15.0
 LEASE_TIME = Option(
     "--lease-time",
     "seconds until the name is free if this machine dies",
@@ -60,7 +59,7 @@ LEASE_TIME = Option(
 GRACE = Option("--grace", "seconds between TERM and KILL if COMMAND has to end", seconds(0, 3600), 10.0, metavar="S")
 OPTIONS = (
     *CLIENT,
-    replace(LEASE_TIME, help=f"{LEASE_TIME.help}; by default {LEASE_S:g}, or --min-lease-time if that is longer", default=None),
+    replace(LEASE_TIME, help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g}, or --min-lease-time if that is longer", default=None),
     Option("--wait", "seconds to wait for the name; 0: one attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"),
     Option(
         "--min-lease-time",
@@ -92,7 +91,7 @@ def execute(args: argparse.Namespace) -> int:
     if args.worker_version is not None:
         arguments.worker_version(args.worker_version)
     if args.lease_time is None:
-        args.lease_time = max(LEASE_S, args.min_lease_time)
+        args.lease_time = max(RENEWED_LEASE_S, args.min_lease_time)
     if args.min_lease_time > args.lease_time:
         raise UsageError(
             f"--min-lease-time {args.min_lease_time:g} is longer than --lease-time {args.lease_time:g}",

@@ -15,6 +15,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease, note_end
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
@@ -368,7 +369,7 @@ def _let_go(asking: asyncio.Task[AsyncLease | None]) -> None:
 
 def options_of_latch(options: ElectionOptions | None) -> ElectionOptions:
     """A latch renews its lease, so by default it is short: its length only says how long nobody leads after a crash."""
-    return ElectionOptions(lease_time=15.0) if options is None else options
+    return ElectionOptions(lease_time=RENEWED_LEASE_S) if options is None else options
 
 
 def refuse_started(started: bool) -> None:

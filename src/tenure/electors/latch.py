@@ -57,7 +57,7 @@ class LeaderLatch(BlockingState):
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
         options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and ``free_early`` are used.
-            A latch waits without limit. Without options, the lease time is 15 s.
+            A latch waits without limit. Without options, the lease time is 10 s.
         on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
             waits for it. Its exceptions are logged.
         on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when

@@ -137,7 +137,7 @@ class Application(ABC):
             elector, zone = kind(self.coordinator, self._options(lease_time)), timezone or self._timezone()
 
             def make() -> Any:
-                schedule = leader_scheduled(elector, name, every=every, cron=cron, timezone=zone, jitter=jitter, catch_up=catch_up)
+                schedule: Any = leader_scheduled(elector, name, every=every, cron=cron, timezone=zone, jitter=jitter, catch_up=catch_up)
                 return schedule(self._wrapped(function))
 
             # A bad argument is reported here. Each start makes a schedule of its own.

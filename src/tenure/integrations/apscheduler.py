@@ -64,7 +64,7 @@ class _LeaderMixin(BaseScheduler):
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler.
             None: connect as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says.
         leader_name: the name that is led: one for all schedulers that share their jobs.
-        leader_options: by default a lease of 3 s. That is how long jobs wait after the leader's machine died.
+        leader_options: by default a lease of 10 s. That is how long jobs wait after the leader's machine died.
         refresh: seconds after which the leader looks for jobs that other processes have added.
         *args, **kwargs: as of the scheduler of APScheduler.
     """
@@ -84,7 +84,7 @@ class _LeaderMixin(BaseScheduler):
         self._coordinator = coordinator = coordinator or connect_as_configured(django_settings())
         self._leader_name = leader_name
         # The latch checks the options.
-        self._leader_options = LeaderLatch(coordinator, leader_options or ElectionOptions(lease_time=3.0)).options
+        self._leader_options = LeaderLatch(coordinator, leader_options).options
         require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)

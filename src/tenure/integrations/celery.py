@@ -15,6 +15,7 @@ from typing import Any, Final
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, LeaseLostError
 from tenure.core.lease import Lease
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.records import Records
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
@@ -32,7 +33,6 @@ log = logging.getLogger(__name__)
 
 # How long beat waits before it looks again whether it shall end, or whether the nodes and the broker answer.
 LOOK_S: Final = 1.0
-LEASE_S: Final = 3.0
 # A leader that waits this long for the broker steps down.
 STUCK_S: Final = 5.0
 NAME: Final = "celery-beat"
@@ -53,7 +53,7 @@ class Scheduler(beat.Scheduler):
 
     - ``tenure_connect``, ``tenure_secret_file``: these count before both.
     - ``tenure_beat_name``: the name that is led, ``celery-beat`` by default.
-    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 3 by default.
+    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 10 by default.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -120,7 +120,7 @@ class Scheduler(beat.Scheduler):
             )
         if self._listing is None:
             self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)
-        latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", LEASE_S)))
+        latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S)))
         self._reach_broker()
         # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
         _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message

@@ -9,6 +9,7 @@ from typing import Final
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.errors import UsageError
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.env import entropy
 
 YEARS_MS: Final = 10 * 366 * 24 * 3600 * 1000
@@ -36,7 +37,7 @@ class JobOptions:
     backoff: tuple[Seconds, Seconds] = (1, 3600)
     keep: Seconds = timedelta(days=7)
     at_once: int = 4
-    lease_time: Seconds = 10
+    lease_time: Seconds = RENEWED_LEASE_S
     poll: Seconds = 1
     accept_lost_writes: bool = False
 

@@ -26,6 +26,7 @@ from tenure.core.jobs.ledger import Store
 from tenure.core.jobs.registry import About, register
 from tenure.core.jobs.schedules import Control, RunLog, at, control_key, log_key
 from tenure.core.jobs.times import AHEAD_MS, RETRY_MS, CatchUp, Plan, zone_of
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.forks import ending_children, this_process
 from tenure.core.runtime.io_thread import on_io_thread
@@ -92,7 +93,8 @@ def leader_scheduled(
     function raises, that is logged, and the time is not repeated.
 
     Args:
-        elector: its coordinator and options are used, except for ``wait_time``.
+        elector: its coordinator and options are used, except for ``wait_time``. The lease is always renewed. If the elector was
+            made without options, the lease time is 10 s.
         name: the name to lead. The record ``schedule:<name>`` says which time was run for last.
         every: seconds, 0.1 s to 366 days: the multiples of it since 1970, UTC.
         cron: five fields or a name like ``@daily``, in ``timezone``. Give either ``every`` or ``cron``.
@@ -131,7 +133,8 @@ class ScheduleBase(ABC):
 
     def __init__(self, elector: Any, name: str, plan: Plan, function: Callable[[datetime], Any]) -> None:
         self._elector = copy.copy(elector)
-        self._elector.options = replace(elector.options, wait_time=0.0)
+        lease_time = RENEWED_LEASE_S if elector.options is elector._default_options else elector.options.lease_time
+        self._elector.options = replace(elector.options, wait_time=0.0, lease_time=lease_time, auto_extend=True)
         self._coordinator: Any = elector._aio if isinstance(elector, AsyncLeaderElector) else elector._coordinator
         self._name = name
         self._full_name: str = elector._full_name(name)

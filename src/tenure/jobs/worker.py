@@ -124,7 +124,7 @@ class Worker(ABC):
         self._next_sweep = -math.inf
         self._times: _Times | None = None
         if plan is not None:
-            coordinator, options = job.ledger.coordinator, ElectionOptions(lease_time=job.options.lease_time, auto_extend=True)
+            coordinator, options = job.ledger.coordinator, ElectionOptions(lease_time=job.options.lease_time)
             self._times = (
                 _BlockingTimes(LeaderElector(coordinator, options), self.name, plan, lambda due: None)
                 if job.ledger.blocks

@@ -9,6 +9,7 @@ from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, 
 from typing import Any, Generic, TypeVar
 
 from tenure.core.lease import AsyncLease, Lease
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.blocking import LeaderGroupElector, Leading
 from tenure.electors.callables import check_async, check_sync
@@ -20,7 +21,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _options(at_most: int, wait_time: float) -> ElectionOptions:
-    return ElectionOptions(max_leaders=at_most, wait_time=wait_time, lease_time=10.0, auto_extend=True)
+    return ElectionOptions(max_leaders=at_most, wait_time=wait_time, lease_time=RENEWED_LEASE_S, auto_extend=True)
 
 
 def _owner() -> object:

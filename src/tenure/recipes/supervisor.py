@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import note_end
-from tenure.core.limits import MAX_LEADERS_MAX
+from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
 from tenure.core.runtime.forks import ending_children, this_process
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.core.values import Record
@@ -34,7 +34,7 @@ Keys = str | Callable[[], Iterable[str]]
 
 # The pause after a failed refresh doubles up to this.
 RETRY_MAX_S: Final = 8.0
-_OPTIONS: Final = ElectionOptions(lease_time=5.0)
+_OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
 # The supervisor that has called the present code.
 _calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
 
@@ -78,7 +78,7 @@ class _SupervisorBase(ABC, Generic[W]):
         spread: share the keys evenly among the live processes, up to 1,024. Otherwise whoever comes first serves a key.
         refresh: seconds after which the keys, and the processes that share them, are read again.
         pause: seconds between two calls of ``work`` for one key.
-        options: ``lease_time`` counts, 5 s by default: a process whose death nobody notices is replaced after it.
+        options: ``lease_time`` counts, 10 s by default: a process whose death nobody notices is replaced after it.
 
     Raises:
         UsageError: a bad argument.

@@ -25,6 +25,7 @@ from typing import Any, Final, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.jobs.runs import Intent, Marker, RunRecord, RunState, Step, Verdict, decode, encode
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.env import entropy
 from tenure.core.runtime.steps import settled
 from tenure.core.values import Record
@@ -188,7 +189,7 @@ class Ledger(Store):
             await settled(self.records.put(self.bell, entropy(8)))
 
     @contextlib.asynccontextmanager
-    async def holding(self, id: str, lease_time: float = 10.0, wait_time: float = 0.0) -> AsyncIterator[Any]:
+    async def holding(self, id: str, lease_time: float = RENEWED_LEASE_S, wait_time: float = 0.0) -> AsyncIterator[Any]:
         """Hold a run's lease for a moment. Gives None if somebody else has it."""
         lease = await settled(self.coordinator.acquire(self.lease_name(id), lease_time=lease_time, wait_time=wait_time))
         try:

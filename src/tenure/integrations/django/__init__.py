@@ -148,7 +148,7 @@ def with_jobs(application: A) -> A:
         if scope["type"] == "lifespan":
             await _lifespan(application, scope, receive, send)
             return
-        if not _project._runs and not in_tests():
+        if _project._names and not _project._runs and not in_tests():
             # Daphne has no lifespan.
             await asyncio.to_thread(_project._start)
         await application(scope, receive, send)

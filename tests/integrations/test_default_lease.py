@@ -1,0 +1,58 @@
+"""All that leads for long has the same default lease, and renews it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.limits import RENEWED_LEASE_S
+from tenure.recipes import Limit, Supervisor
+from tenure.testing import FakeCoordinator, eventually
+
+
+def latch(coordinator: Any, work: Callable[..., object]) -> AbstractContextManager[object]:
+    made = tenure.LeaderLatch(coordinator, on_elected=work)
+    made.start("name")
+    return made
+
+
+def job(coordinator: Any, work: Callable[..., object]) -> AbstractContextManager[object]:
+    made = tenure.job(coordinator, "name")(work)
+    made.submit("a")
+    return made
+
+
+def limit(coordinator: Any, work: Callable[..., object]) -> AbstractContextManager[object]:
+    threading.Thread(target=Limit(coordinator, "name", 1)(work), daemon=True).start()
+    return nullcontext()
+
+
+WAYS: dict[str, Callable[[Any, Callable[..., object]], AbstractContextManager[object]]] = {
+    "latch": latch,
+    "job": job,
+    "limit": limit,
+    "supervisor": lambda coordinator, work: Supervisor(coordinator, lambda: ["key"], work),
+    "schedule": lambda coordinator, work: tenure.leader_scheduled(tenure.LeaderElector(coordinator), "name", every=0.1)(work),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_default_lease_is_shared_and_renewed(way: str, tenure_fake: FakeCoordinator) -> None:
+    leases, may_end = [], threading.Event()
+
+    def work(*_: object) -> None:
+        leases.append(tenure.assert_leader())
+        may_end.wait()
+
+    with WAYS[way](tenure_fake, work):
+        try:
+            eventually(lambda: leases, 20.0, "it leads")
+            tenure_fake.clock.advance(3 * RENEWED_LEASE_S)
+            assert (leases[0].lease_time, leases[0].confidence) == (RENEWED_LEASE_S, "held")
+        finally:
+            may_end.set()
