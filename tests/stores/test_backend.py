@@ -19,7 +19,7 @@ from tenure.errors import LossReason, ProtocolError
 from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
-from tenure.stores.rules import sweep
+from tenure.stores.rules import records, sweep
 from tenure.stores.rules.documents import Draft, Rule
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
@@ -119,6 +119,38 @@ def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, 
         with pytest.raises(tenure.Indeterminate):
             coordinator.records.put("key", b"second")
         assert [record.value for _, record in other.records.list()] == [b"later"]
+
+
+def test_further_write_of_a_record_is_one_request(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(records, "NOTE_S", 60.0)
+    lease, asked, send = held(coordinator, lease_time=600), [], StoreLoop.send
+
+    def counted(loop: StoreLoop, task: Any, request: Any, timeout_s: float) -> None:
+        if not task.background:
+            asked.append(request.key)
+        send(loop, task, request, timeout_s)
+
+    first = coordinator.records.put("key", b"first", lease=lease)
+    monkeypatch.setattr(StoreLoop, "send", counted)
+    coordinator.records.put("key", b"second", lease=lease, expected_version=first.version)
+    assert asked == ["r/key"]
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("renewed", [False, True])
+def test_further_write_is_refused_after_a_revocation(
+    coordinator: tenure.Coordinator, url: str, force: bool, renewed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "NOTE_S", 60.0)
+    monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
+    lease = held(coordinator, lease_time=600)
+    coordinator.records.put("key", b"first", lease=lease)
+    if renewed:
+        lease.extend(600)
+    with tenure.connect(url) as operator:
+        operator.revoke("job", force=force)
+    with pytest.raises(tenure.FencedError):
+        coordinator.records.put("key", b"second", lease=lease)
 
 
 def test_grant_that_its_caller_never_heard_of_is_taken_back(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:

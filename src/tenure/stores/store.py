@@ -91,6 +91,7 @@ class Store(ABC):
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
         """Write ``new`` in one atomic step, if the key has this version. Return whether it had, and what is there afterwards.
 
+        After a swap that happened, return ``new`` with its own version. Do not read the key again: that may show a later write.
         ``version`` None: the key must be absent. ``new`` None deletes the key, and always comes with a version.
         """
 

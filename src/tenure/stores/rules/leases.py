@@ -16,6 +16,7 @@ from tenure.core.values import Outcome
 from tenure.stores.rules.documents import Changed, Documents, Draft, Json, Rule
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.names import EVERYBODY, NAMES, Names, check_room, happened, holder, remove, was_revoked
+from tenure.stores.store import Seen
 
 RECORDS: Final = "r/"
 LINE_MAX: Final = 100
@@ -65,6 +66,7 @@ class Hold:
         deadline: until when the holder may work.
         epoch: of the last confirmed write.
         writes: by record, the writes whose outcome is not known.
+        written: by record, what was written since the lease's document last changed, and when the record was noted there.
         previous: the event that ended the slot's last lease.
     """
 
@@ -75,6 +77,7 @@ class Hold:
     deadline: float
     epoch: str
     writes: Counter[str] = field(default_factory=Counter)
+    written: dict[str, tuple[Seen, float]] = field(default_factory=dict)
     previous: Json | None = None
 
 
@@ -256,7 +259,8 @@ class LeaseRules:
         clock = self.documents.clock
 
         def edit(draft: Draft) -> tuple[Json, float] | LossReason:
-            now = clock()
+            # This swap may drop the notes of writes that have ended.
+            now, hold.written = clock(), {}
             if now >= hold.deadline:
                 return LossReason.EXPIRED
             mine = holder(draft.body, hold.entry["id"]) or self._come_back(hold, draft)
@@ -345,6 +349,7 @@ class LeaseRules:
             for entry in found:
                 entry["revoked"] = True
                 self.names.tell(body, "revoked", entry, "forced" if force else "marked")
+                self.names.abandon_writes(body, entry)
                 if force:
                     self.names.drop(body, entry)
             if found:
@@ -353,4 +358,7 @@ class LeaseRules:
                 draft.wake = EVERYBODY
             return len(found)
 
-        return (yield from self.documents.change(NAMES + name, edit)).value
+        done = yield from self.documents.change(NAMES + name, edit)
+        # A holder that repeats a write does not look at its lease first.
+        yield from self.settle(NAMES + name, done.body)
+        return done.value

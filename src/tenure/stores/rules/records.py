@@ -3,6 +3,9 @@
 A writer reads the record, notes the key in its own lease, and then swaps the record. The next holder rewrites every noted record before it
 starts: see ``LeaseRules.settle``.
 
+A note stays until the next renewal. Until then, a further write of that record is one swap, which expects what the last one wrote. It lands
+before the record is rewritten, or it fails and goes the whole way.
+
 A record's document has its ``value`` in base64, its ``version``, the ``name`` and token (``by``) of its writer's lease, and the ``recent``
 writes. A deleted record has no ``value``.
 """
@@ -20,6 +23,8 @@ from tenure.stores.rules.leases import RECORDS, Hold, LeaseRules
 from tenure.stores.store import Seen
 
 RECENT_KEPT: Final = 8
+# For so long, further writes use a note. Then the writer looks at its lease again.
+NOTE_S: Final = 1.0
 
 
 def record_in(body: Json) -> Record | None:
@@ -51,7 +56,8 @@ class RecordWrite:
         """Return the record as written, or for a deletion whether there was one."""
         documents, key, hold = rules.documents, RECORDS + self.key, self.hold
         yield Turn(key)
-        seen = yield from documents.read(key)
+        known = self._last_written(documents.clock())
+        seen = known[0] if known else (yield from documents.read(key))
         while True:
             body = decode(key, seen)
             if version := self._landed(seen, body):
@@ -60,7 +66,11 @@ class RecordWrite:
             if bound and (hold is None or hold.name != bound):
                 raise fenced_error(self.about, bound, hold.name if hold else "", hold.entry["token"] if hold else 0, self.expected_version)
             if hold is not None:
-                yield from self._note(rules, hold, bound)
+                self._count(hold)
+                if known is None:
+                    yield from self._note(rules, hold, bound)
+            # A renewal during the swap gives the hold a new mapping, so this write is not remembered.
+            written, noted_at, known = hold.written if hold else {}, known[1] if known else documents.clock(), None
             found = body["version"] if "value" in body else 0
             if self.expected_version not in (None, found):
                 raise version_error(self.about, self.expected_version or 0, found)
@@ -72,6 +82,8 @@ class RecordWrite:
             if swapped or not repeated:
                 self.sent_on = None
             if swapped:
+                if self.value is not None:
+                    written[self.key] = (seen, noted_at)
                 return self._result(version)
 
     def end(self) -> None:
@@ -92,10 +104,19 @@ class RecordWrite:
             raise Indeterminate(f"{self.about}: the answer was lost, and others have written the record since", "read it, and decide again")
         return int(recent.get(self.id, 0))
 
-    def _note(self, rules: LeaseRules, hold: Hold, bound: str) -> Rule[None]:
+    def _last_written(self, now: float) -> tuple[Seen, float] | None:
+        """Take the entry of ``Hold.written`` if this write can build on it. It may lead to a swap, but never to an answer."""
+        if self.hold is None or self.noted or (known := self.hold.written.pop(self.key, None)) is None:
+            return None
+        fits = self.expected_version in (None, decode(self.key, known[0])["version"])
+        return known if fits and now < min(self.hold.deadline, known[1] + NOTE_S) else None
+
+    def _count(self, hold: Hold) -> None:
         if not self.noted:
             self.noted = True
             hold.writes[self.key] += 1
+
+    def _note(self, rules: LeaseRules, hold: Hold, bound: str) -> Rule[None]:
         if (yield from rules.renew(hold, 0.0)) is None:
             return
         if self.sent_on is not None:
