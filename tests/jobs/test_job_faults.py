@@ -159,7 +159,7 @@ def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenu
 
 @pytest.mark.parametrize("text", ["x" * 400, "\N{BOMB}" * 400])
 def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
-    job = tenure.job(tenure_local, "job", options=replace(QUICK, tries=40))(lambda run: [].index(text))
+    job = tenure.job(tenure_local, "job", options=replace(QUICK, tries=40))(lambda run: [""].index(text))
     assert [job.run("a").state for _ in range(40)][-1] == "failed"
     assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]
 
