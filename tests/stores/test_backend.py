@@ -111,6 +111,13 @@ def test_repeated_release_and_revocation_spare_the_successor(
         assert [lease.release() for lease in successors] == [False, True]
 
 
+def test_further_write_after_the_release_is_refused(coordinator: tenure.Coordinator) -> None:
+    with held(coordinator) as lease:
+        coordinator.records.put("key", b"first", lease=lease)
+    with pytest.raises(tenure.FencedError):
+        coordinator.records.put("key", b"second", lease=lease)
+
+
 def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with tenure.connect(url) as other:
         lose_next_answer(monkeypatch, "r/", lambda: other.records.put("key", b"later"))
@@ -201,6 +208,28 @@ def test_revoked_holder_does_not_come_back_after_its_event_was_dropped(url: str,
             documents.update(survivors)
             assert isinstance(revoked.extend(), NotHeld)
             assert revoked.lost.reason is LossReason.REVOKED
+
+
+def test_holder_that_renews_pushes_out_an_older_one_that_came_back(url: str, forget: Callable[[], None]) -> None:
+    documents = MemoryStore(url, lookup.NAMESPACE)._table.documents
+    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+        other.revoke("job", force=True)
+        with held(other) as successor:
+            # As after two losses, of which the first took only the revocation.
+            run(other, lambda backend: backend.documents.change("n/job", lambda draft: draft.body.pop("revocations")))
+            survivors = dict(documents)
+            forget()
+            documents.update(survivors)
+            revoked.extend()
+            assert [type(lease.extend()) for lease in (successor, revoked)] == [Extended, NotHeld]
+
+
+def test_release_after_a_loss_is_confirmed_and_keeps_the_min_lease_time(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(url) as coordinator:
+        lease = held(coordinator, lease_time=600, min_lease_time=300)
+        forget()
+        assert lease.release()
+        assert coordinator.group_state("job").available_slots == 0
 
 
 def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from tenure.stores.rules import leases
 from tenure.stores.rules.documents import SLACK_S, Documents, Rule
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
@@ -46,7 +45,7 @@ def _from_the_reply(rules: LeaseRules, done: Any, end: float) -> float:
     return _deadline(rules, dataclasses.replace(done, began=now), end + now - done.began)
 
 
-BREAKS: dict[str, tuple[str, object, str, Any]] = {
+BREAKS: dict[str, tuple[str, type, str, Any]] = {
     "the store's clock alone": ("store's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_store + SLACK_S),
     "the client's clock alone": ("client's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_wall + SLACK_S),
     "no grace period": ("store forgets", Grace, "left", _no_grace),
@@ -55,12 +54,12 @@ BREAKS: dict[str, tuple[str, object, str, Any]] = {
     "no settling": ("store's clock", LeaseRules, "settle", lambda *_: iter(())),
     "counting from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
     "a late reading of the clock taken for new": ("sweep", Documents, "_note", lambda own, seen, sent: _note(own, seen, own.clock())),
-    "revocations forgotten": ("store forgets", leases, "was_revoked", lambda *_: False),
+    "older rivals stay": ("store forgets", LeaseRules, "_prevail", lambda *_: None),
 }
 
 
-# The last two take hundreds of seeds.
-@pytest.mark.parametrize("broken", [*list(BREAKS)[:-2], *(pytest.param(each, marks=pytest.mark.long) for each in list(BREAKS)[-2:])])
+# A break that only a sweep shows takes hundreds of seeds.
+@pytest.mark.parametrize("broken", [pytest.param(each, marks=[pytest.mark.long] * (BREAKS[each][0] == "sweep")) for each in BREAKS])
 def test_broken_rule_is_found(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, method, instead = BREAKS[broken]
     monkeypatch.setattr(owner, method, instead)

@@ -239,7 +239,7 @@ class Holding:
             return Extended(lease.remaining())
 
         task = Task(self.loop, f"extend {lease.shown!r}", rule, self.timeout_s)
-        task.instead = Unknown()
+        task.instead, task.urgent = Unknown(), True
         return task
 
     def _look_at(self, lease: StoreLease) -> Rule[LossReason | None]:

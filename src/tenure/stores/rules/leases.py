@@ -68,6 +68,7 @@ class Hold:
         writes: by record, the writes whose outcome is not known.
         written: by record, what was written since the lease's document last changed, and when the record was noted there.
         previous: the event that ended the slot's last lease.
+        released: a release has begun, so no renewal and no write follows.
     """
 
     name: str
@@ -79,6 +80,11 @@ class Hold:
     writes: Counter[str] = field(default_factory=Counter)
     written: dict[str, tuple[Seen, float]] = field(default_factory=dict)
     previous: Json | None = None
+    released: bool = False
+
+
+def _rivals(body: Json, mine: Json) -> list[Json]:
+    return [each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])]
 
 
 class LeaseRules:
@@ -261,11 +267,12 @@ class LeaseRules:
         def edit(draft: Draft) -> tuple[Json, float] | LossReason:
             # This swap may drop the notes of writes that have ended.
             now, hold.written = clock(), {}
-            if now >= hold.deadline:
+            if hold.released or now >= hold.deadline:
                 return LossReason.EXPIRED
             mine = holder(draft.body, hold.entry["id"]) or self._come_back(hold, draft)
             if mine is None or "revoked" in mine or "ended" in mine:
                 return self._why_gone(hold, draft.body)
+            self._prevail(draft.body, mine)
             hold.end = max(hold.end, now + seconds)
             mine.update(self.documents.stamp(hold.end - now), writes=sorted(hold.writes))
             if by_hand:
@@ -287,20 +294,22 @@ class LeaseRules:
 
     def _come_back(self, hold: Hold, draft: Draft) -> Json | None:
         """Write a holder back that the store has forgotten, unless the name was granted since: the grace period may be off or skipped."""
-        body, mine = draft.body, dict(hold.entry, back=True)
+        body, mine = draft.body, dict(hold.entry)
         if draft.seen.epoch in (hold.epoch, body.get("epoch")) or was_revoked(body, mine["token"]):
             return None
-        rivals = [each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])]
-        if any(other["token"] > mine["token"] and "back" in other for other in rivals):
-            # The store has forgotten a revocation, too. Any other newer grant was made in the grace period, and is given back.
+        if any(other["token"] > mine["token"] and "used" in other for other in _rivals(body, mine)):
+            # The store has forgotten a revocation, too. A newer grant that is not used was made in the grace period, and is given back.
             return None
-        for other in rivals:
-            # The store has gone back to a lease that had ended before this one was granted.
-            if other["token"] < mine["token"]:
-                self.names.drop(body, other)
         body.setdefault("holders", []).append(mine)
         body["token"] = max(body.get("token", 0), mine["token"])
         return mine
+
+    def _prevail(self, body: Json, mine: Json) -> None:
+        """Drop older rivals. They had ended before this lease was granted, and only a store that went back can list them."""
+        mine["used"] = True
+        for other in _rivals(body, mine):
+            if other["token"] < mine["token"]:
+                self.names.drop(body, other)
 
     def verify(self, hold: Hold, body: Json, epoch: str) -> Rule[LossReason | None]:
         """Return why a lease is over, given its document as it was just read."""
@@ -311,14 +320,19 @@ class LeaseRules:
         return (yield from self.renew(hold, 0.0))
 
     def release(self, hold: Hold, outcome: Outcome, min_s: float) -> Rule[bool]:
-        """Free the slot, or keep it until ``min_s`` after the grant. Returns whether the store still knew the lease."""
-        hold.deadline = float("-inf")
+        """Free the slot, or keep it until ``min_s`` after the grant. Returns whether the lease had lasted until now."""
+        hold.released = True
 
         def edit(draft: Draft) -> bool:
             body = draft.body
             mine = holder(body, hold.entry["id"])
-            if mine is None or "ended" in mine:
-                return mine is not None or happened(body, "released", hold.entry["token"])
+            if (mine and "ended" in mine) or (not mine and happened(body, "released", hold.entry["token"])):
+                return True
+            if mine is None and self.documents.clock() < hold.deadline:
+                mine = self._come_back(hold, draft)
+            if mine is None:
+                return False
+            self._prevail(body, mine)
             mine["writes"] = sorted(hold.writes)
             keep_s = hold.granted_at + min_s - self.documents.clock()
             if keep_s > 0 and outcome is not Outcome.NOT_STARTED and "revoked" not in mine:

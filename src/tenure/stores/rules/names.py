@@ -3,7 +3,7 @@
 ``token``: of the newest grant. ``epoch``: the one for which that grant's caller had sat out the grace period.
 ``holders``: each has an ``id`` of its acquisition, ``token``, ``slot``, ``most`` (its ``max_leaders``), ``node``, ``meta``, ``lease``,
 ``since`` and a stamp. It may be ``revoked``, or ``ended`` within its ``min_lease_time``. ``writes`` are its records with a write under way.
-It is ``back`` if it has written itself back after the store forgot it.
+It is ``used`` once its holder has written to it, which shows that the grant reached its caller.
 ``unsettled``: the record and the token of each write that a former holder may still make.
 ``line``: the waiters, each with ``id`` and ``node``. ``turn``: a stamp, within which the first must answer.
 ``candidates``, ``revision``, ``claimed``, ``elected``: see ``candidates.py``.

@@ -109,7 +109,7 @@ class RecordWrite:
         if self.hold is None or self.noted or (known := self.hold.written.pop(self.key, None)) is None:
             return None
         fits = self.expected_version in (None, decode(self.key, known[0])["version"])
-        return known if fits and now < min(self.hold.deadline, known[1] + NOTE_S) else None
+        return known if fits and not self.hold.released and now < min(self.hold.deadline, known[1] + NOTE_S) else None
 
     def _count(self, hold: Hold) -> None:
         if not self.noted:
