@@ -367,6 +367,7 @@ class Without(SimpleTestCase):
 """
 
 
+@pytest.mark.long
 def test_tests_use_the_test_database_and_let_django_drop_it(project: Path) -> None:
     psycopg = pytest.importorskip("psycopg")
     (project / "shop" / "tests.py").write_text(ON_POSTGRESQL)

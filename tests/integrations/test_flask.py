@@ -44,6 +44,7 @@ def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: 
         assert "Traceback" not in servers.log()
 
 
+@pytest.mark.long
 def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     with Servers(tmp_path, QUICK, TENURE_CONNECT="sqlite:///tenure.db") as servers:
