@@ -177,8 +177,8 @@ class RaftBackend(Backend):
     def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]:
         return self.request(operations.leases(prefix, cursor or (b"", 0)), timeout_s)
 
-    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]:
-        return self.request(operations.revoke(name, slot, force), timeout_s)
+    def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Call[int]:
+        return self.request(operations.revoke(name, slot, token, force), timeout_s)
 
     def history_began_ms(self, number: int) -> int:
         return wall_clock.begun_ms(number)

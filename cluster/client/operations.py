@@ -112,8 +112,9 @@ def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation
     return Operation(f"state of {shown!r}", (int(Op.STATE), name, consistent), lambda reply: group_state(shown, reply, wall()))
 
 
-def revoke(name: bytes, slot: int | None, force: bool) -> Operation[int]:
-    return Operation(f"revoke {name.decode()!r}", (int(Op.REVOKE), name, slot, force), lambda reply: replies.number(reply, 1), changes=True)
+def revoke(name: bytes, slot: int | None, token: int | None, force: bool) -> Operation[int]:
+    frame = (int(Op.REVOKE), name, slot, force) if token is None else (int(Op.REVOKE_TOKEN), name, token, force)
+    return Operation(f"revoke {name.decode()!r}", frame, lambda reply: replies.number(reply, 1), changes=True)
 
 
 def newest_event(watch_id: bytes) -> Operation[int]:

@@ -40,6 +40,7 @@ class Op(IntEnum):
     MEMBER_ADD = 71
     MEMBER_REMOVE = 72
     MEMBERS = 73
+    REVOKE_TOKEN = 74
     RECORD_GET = 80
     CANDIDATES = 81
     WATCH = 82

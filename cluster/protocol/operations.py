@@ -154,6 +154,7 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.MEMBER_ADD: "member request",
         Op.MEMBER_REMOVE: "member request",
         Op.MEMBERS: "",
+        Op.REVOKE_TOKEN: "name token force",
         Op.RECORD_GET: "key",
         Op.CANDIDATES: "name",
         Op.WATCH: "watch_id prefix after extended",

@@ -79,11 +79,33 @@ class Batcher(BatcherFields):
 
     def submit(self, operation: bytes, answered: Answered) -> None:
         """Queue one operation. ``answered`` gets the reply, or the refusal of ``close``, after this method has returned."""
-        ticket = self._next_ticket
-        self._next_ticket += 1
-        self._tickets[ticket] = answered
-        self.queue.add(operation, ticket)
+        self.queue.add(operation, self._ticket(answered))
         self.kick()
+
+    def submit_next(self, make: Callable[[], bytes], answered: Answered) -> None:
+        """Propose ``make()`` between two batches, ahead of the queue. So it is applied to the very table that ``make`` has seen."""
+
+        def between_batches() -> None:
+            if not self.serving:
+                answered(self._refusal())
+            elif self._flying is not None:
+                self._afterwards.append(soon)
+            else:
+                alone = RequestQueue(self.queue.level, 1, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
+                alone.epoch = self.queue.epoch
+                alone.add(make(), self._ticket(answered))
+                self._propose(alone)
+
+        def soon() -> None:
+            # Not while a batch is being applied. This comes before the next one is sealed.
+            self._env.call_soon(between_batches)
+
+        soon()
+
+    def _ticket(self, answered: Answered) -> int:
+        self._next_ticket += 1
+        self._tickets[self._next_ticket - 1] = answered
+        return self._next_ticket - 1
 
     def after_flight(self, then: Callable[[], None]) -> bool:
         """Call ``then`` after all replies of the present batch have been handed out, or of the next one; at once if there is none.
@@ -113,9 +135,11 @@ class Batcher(BatcherFields):
 
     def _seal(self) -> None:
         self._scheduled = False
-        if self._flying is not None or not self.queue.epoch:
-            return
-        sealed = self.queue.seal(self._stamp())
+        if self._flying is None and self.queue.epoch:
+            self._propose(self.queue)
+
+    def _propose(self, queue: RequestQueue) -> None:
+        sealed = queue.seal(self._stamp())
         if sealed is None:
             # The connections of all queued operations are gone.
             self._go_on()

@@ -12,6 +12,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     LEASES_PAGE_MAX,
     PAGES_QUEUED_MAX,
+    REQUESTS_QUEUED_MAX,
     SESSIONS_PER_CONNECTION_MAX,
     SESSIONS_SERVED_MAX,
     SET_LOOKS_QUEUED_MAX,
@@ -22,7 +23,7 @@ from tenure.cluster.protocol.operations import ARGUMENTS, arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.connections import ClientConnection
-from tenure.cluster.server.context import ServerContext
+from tenure.cluster.server.context import TICK, ServerContext
 from tenure.cluster.server.handlers import GROUP_OPS, CandidateHandler, EndedClientHandler, RecordHandler, change_group
 from tenure.cluster.server.validation import fault, is_uint
 from tenure.cluster.server.wait_handler import WaitHandler
@@ -141,6 +142,8 @@ class RequestHandler(RequestHandlerFields):
         if code == Op.CLIENT_ENDED:
             self._ended_clients.end(client, rid, *arguments)
             return None
+        if code == Op.REVOKE or code == Op.REVOKE_TOKEN:
+            return self._revoke(client, rid, operation)
         if code in GROUP_OPS:
             hello, number = client.connection.hello, client.number
             return change_group(context.log, hello.role, hello.node_id, operation, lambda reply: context.reply(number, rid, reply))
@@ -155,10 +158,6 @@ class RequestHandler(RequestHandlerFields):
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if code == Op.SESSION_OPEN:
             return self._open_session(client, rid, pack([*operation[:-1], client.connection.hello.incarnation]))
-        if code == Op.REVOKE:
-            if client.connection.hello.role != "admin":
-                return replies.bad_request("revoking needs the admin role")
-            self.revocations += 1
         to_check = 0
         if acquisition:
             given = arguments_of(operation)
@@ -174,9 +173,6 @@ class RequestHandler(RequestHandlerFields):
         number = client.number
 
         def answered(reply: bytes) -> None:
-            if code == Op.REVOKE and self.revocations:
-                # After the events of this batch, which the server reads next.
-                self._env.call_soon(self._revocation_done)
             self._leases_to_check -= to_check
             context.reply(number, rid, reply)
 
@@ -184,6 +180,32 @@ class RequestHandler(RequestHandlerFields):
             self._waits.submit(acq_id, pack(operation), answered)
         else:
             context.batcher.submit(pack(operation), answered)
+        return None
+
+    def _revoke(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
+        context, number = self._context, client.number
+        code, name, which, force = operation
+        if not context.batcher.queue.takes(False) or self.revocations >= REQUESTS_QUEUED_MAX:
+            return replies.overloaded("REQUESTS_QUEUED_MAX")
+        if client.connection.hello.role != "admin":
+            return replies.bad_request("revoking needs the admin role")
+        self.revocations += 1
+
+        def of_the_token() -> bytes:
+            slots = [row[1] for row in context.table.rows(name, context.cluster_clock.stamp()) if row[2] == which]
+            # Also "nothing" goes through the log: this node may no longer lead.
+            return pack([int(Op.REVOKE), name, slots[0], force]) if slots else TICK
+
+        def answered(reply: bytes) -> None:
+            if self.revocations:
+                # After the events of this batch, which the server reads next.
+                self._env.call_soon(self._revocation_done)
+            context.reply(number, rid, replies.encode(Status.OK, 0) if reply == replies.OK else reply)
+
+        if code == Op.REVOKE:
+            context.batcher.submit(pack(operation), answered)
+        else:
+            context.batcher.submit_next(of_the_token, answered)
         return None
 
     def _revocation_done(self) -> None:

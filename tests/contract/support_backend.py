@@ -168,9 +168,9 @@ class PlainBackend(Backend):
         names = sorted(name for name in list(self._slots) if name.startswith(prefix))
         return Step(self.loop, lambda: ([each for name in names for each in self._infos(name)], None))
 
-    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Step:
+    def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Step:
         def end() -> int:
-            chosen = [each for number, each in self._taken(name).items() if slot in (None, number)]
+            chosen = [each for number, each in self._taken(name).items() if slot in (None, number) and token in (None, each.lease.token)]
             found = [each for each in chosen if each.live and (force or not each.revoked)]
             for each in found:
                 each.revoked, each.until = True, 0.0 if force else each.until

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -75,6 +77,42 @@ def test_a_slot_is_revoked_alone(ways: Coordinators, form: Form, name: str, oper
     assert not leases[0].lost.is_set()
     for lease in leases:
         form.on(lease, "release")
+
+
+def test_a_token_is_revoked_alone_and_never_its_successor(ways: Coordinators, name: str, operator: Any) -> None:
+    first, other = (ways.one.acquire(name, max_leaders=2) for _ in range(2))
+    first.release()
+    successor = ways.one.acquire(name, max_leaders=2)
+    assert (operator.revoke(name, token=first.token, force=True), operator.revoke(name, token=other.token)) == (0, 1)
+    eventually(other.lost.is_set, what="its holder is told")
+    assert (successor.slot, successor.release(), other.release()) == (first.slot, True, False)
+    with pytest.raises(UsageError, match="one of them"):
+        operator.revoke(name, 0, token=first.token)
+
+
+def test_a_token_is_checked_in_the_step_that_revokes(ways: Coordinators, name: str, operator: Any) -> None:
+    """The name changes hands all the time, so its holder is often gone between a look and the revocation."""
+    asked, lost_tokens, over = set[int](), [], threading.Event()
+
+    def take_turns() -> None:
+        while not over.is_set():
+            if (lease := ways.one.acquire(name, wait_time=1)) is not None and not lease.release():
+                lost_tokens.append(lease.token)
+
+    def revoke_the_holder() -> bool:
+        if leader := operator.state(name).leader:
+            asked.add(leader.token)
+            operator.revoke(name, token=leader.token, force=True)
+        return len(asked) >= 30
+
+    with ThreadPoolExecutor() as pool:
+        turns = [pool.submit(take_turns) for _ in range(3)]
+        try:
+            eventually(revoke_the_holder, 40)
+        finally:
+            over.set()
+    assert [turn.result() for turn in turns] == [None] * 3
+    assert set(lost_tokens) <= asked
 
 
 def test_force_frees_at_once(ways: Coordinators, form: Form, name: str, operator: Any) -> None:

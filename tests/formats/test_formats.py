@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tenure.cluster._table import LeaseTable
+from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, FORMAT_LEVEL
+from tenure.cluster.protocol.operations import LOGGED
 from tests.formats.samples import make, stored
 
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
@@ -20,7 +22,9 @@ def test_formats_change_only_with_a_new_level(level: int) -> None:
     now = make(level, then["scripts"])
     if level < FORMAT_LEVEL:
         now = {name: value for name, value in now.items() if name in then["samples"]}
-    assert now == then["samples"], ADVICE
+    # Requests that never enter the log may be added: an older node refuses them.
+    added = {f"{about} {code.name}" for code in set(Op) - LOGGED for about in ("Op", "arguments of")} - then["samples"].keys()
+    assert {name: value for name, value in now.items() if name not in added} == then["samples"], ADVICE
 
 
 @pytest.mark.parametrize("level", LEVELS)

@@ -15,7 +15,7 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ARGUMENTS, LOGGED
-from tests.server.test_retries import NAME, Client, on_a_node
+from tests.server.test_retries import NAME, Client, acquisition, on_a_node
 
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J6")]
 
@@ -34,7 +34,7 @@ QUERIES: list[list[Any]] = [
     [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER, NAME, 1_000, 1, 0, 0, b"", b""]],
     [Op.BACKUP, b"", 0],
 ]
-SHOW_NOTHING = {Op.PING, Op.CANCEL, Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.CLIENT_ENDED, Op.NODE_ENDED}
+SHOW_NOTHING = {Op.PING, Op.CANCEL, Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.CLIENT_ENDED, Op.NODE_ENDED, Op.REVOKE_TOKEN}
 
 
 def test_no_answer_shows_the_key_of_another_client() -> None:
@@ -80,5 +80,22 @@ def test_only_its_owner_can_renew_a_session(use: str) -> None:
         reconnected = await Client(node, HOLDER).open()
         answer = await reconnected.answer(reconnected.ask(uses_of(session, HOLDER)[use]))
         assert answer[0] == (Status.NOT_HELD if use == "elect" else Status.OK)
+
+    on_a_node(story)
+
+
+@pytest.mark.parametrize("place", range(3))
+def test_revocation_of_a_token_spares_the_holder_of_the_same_batch(place: int) -> None:
+    async def story(node: LocalNode) -> None:
+        admin = await Client(node, HOLDER, "admin").open()
+        token, successor = (await admin.answer(admin.acquire(HOLDER)))[1], HOLDER[:-1] + b"2"
+        operations = [[int(Op.RELEASE), HOLDER, NAME, token, 1], acquisition(successor)]
+        operations.insert(place, revocation := [int(Op.REVOKE_TOKEN), NAME, token, True])
+        for rid in [admin.ask(operation) for operation in operations]:
+            await admin.answer(rid)
+        assert (await admin.answer(admin.ask([int(Op.CHECK), successor, NAME, token + 1])))[0] == Status.OK
+        assert await admin.answer(admin.ask(revocation)) == [Status.OK, 0]
+        other = await Client(node, OTHER).open()
+        assert (await other.answer(other.ask([int(Op.REVOKE_TOKEN), NAME, token + 1, True])))[0] == Status.BAD_REQUEST
 
     on_a_node(story)

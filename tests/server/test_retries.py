@@ -22,9 +22,9 @@ NAME = b"job"
 class Client:
     """One connection to the node, and its replies."""
 
-    def __init__(self, node: LocalNode, client_id: bytes) -> None:
+    def __init__(self, node: LocalNode, client_id: bytes, role: str = "client") -> None:
         self._node = node
-        self._hello = Hello("client", "test:1", client_id)
+        self._hello = Hello(role, "test:1", client_id)
         self._tail = b""
         self._rid = 0
         self._epoch = 0

@@ -126,6 +126,10 @@ def test_admin_steers_after_questions_that_say_what_it_costs(browser: Browser, o
     confirm("Cancel run", "never done", "Cancel it for good", "is cancelled")
     browser.sees("#details", "Cancelled")
     assert not coordinator.jobs.state("mail").paused
+    browser.type(ESCAPE)
+    assert [mail.run(id, False).state for id in "xy"] == ["failed"] * 2
+    confirm("Cancel 2 failed", "never done", "Cancel them for good", "2 runs are cancelled")
+    browser.sees("#job-title", "OK")
 
 
 def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(browser: Browser, tmp_path: Path) -> None:

@@ -145,6 +145,12 @@ def slot(value: object) -> int | None:
     return _optional_int(value, MAX_LEADERS_MAX, "slot", "slot", f"give 0 to {MAX_LEADERS_MAX - 1}, or None for every slot")
 
 
+def token(value: object, slot: object) -> int | None:
+    if value is not None and slot is not None:
+        raise UsageError("a lease is named by its slot and by its token", "give one of them")
+    return _optional_int(value, TOKEN_MAX + 1, "token", "token", "give the token of a lease, or None for any")
+
+
 def sequence(value: object) -> int | None:
     return _optional_int(value, 1 << 63, "after", "event's number", "give the sequence of the last event that you saw, or None for now")
 

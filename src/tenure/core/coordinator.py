@@ -248,7 +248,9 @@ class Coordinator(CandidateVerbs):
         """
         return self._follow(_watching(self, Watch, prefix, after, extended, timeout))
 
-    def revoke(self, name: str, slot: int | None = None, *, force: bool = False, timeout: arguments.Seconds | None = None) -> int:
+    def revoke(
+        self, name: str, slot: int | None = None, *, token: int | None = None, force: bool = False, timeout: arguments.Seconds | None = None
+    ) -> int:
         """End a lease as an operator. Needs the admin role.
 
         The holder learns of it and can no longer extend the lease. The name is free when the holder releases it, or at its deadline.
@@ -256,6 +258,7 @@ class Coordinator(CandidateVerbs):
         Args:
             name: as in ``acquire``.
             slot: the slot to revoke. None: all slots.
+            token: instead of ``slot``, revoke only the lease with this token. That is checked in the same step, so no successor is hit.
             force: free the name at once. The holder may still be running, so two holders may work at the same time.
             timeout: seconds. None: the coordinator's.
 
@@ -268,7 +271,8 @@ class Coordinator(CandidateVerbs):
             Indeterminate: no answer in time; the lease may have been revoked.
         """
         backend, timeout_s = self._open("revoke", timeout)
-        return self._run(backend.revoke(arguments.name(name), arguments.slot(slot), arguments.flag(force, "force"), timeout_s))
+        which = arguments.slot(slot), arguments.token(token, slot)
+        return self._run(backend.revoke(arguments.name(name), *which, arguments.flag(force, "force"), timeout_s))
 
     @property
     def members(self) -> Members:

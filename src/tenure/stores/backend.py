@@ -112,8 +112,8 @@ class StoreBackend(Backend):
     def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
         return self._holding.release(lease, outcome)
 
-    def revoke(self, name: bytes, slot: int | None, force: bool, timeout_s: float) -> Call[int]:
-        rule = functools.partial(self._rules.revoke, name.decode(), slot, force, self.documents.new_id())
+    def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Call[int]:
+        rule = functools.partial(self._rules.revoke, name.decode(), slot, token, force, self.documents.new_id())
         return self.task(f"revoke {name.decode()!r}", lambda _: rule(), timeout_s)
 
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:

@@ -221,25 +221,21 @@ class _Application:
 
     async def _revoke(self, request: Request) -> Response:
         asked = await _body(request, name=str, token=int, force=bool)
-        return await self._revoke_leases([(asked["name"], asked["token"])], force=asked["force"])
+        state = await self._coordinator.group_state(asked["name"], timeout=TIMEOUT_S)
+        left = max((leader.expires_in for leader in state.leaders if leader.token == asked["token"]), default=0.0)
+        return await self._revoke_leases([(asked["name"], asked["token"], left)], force=asked["force"])
 
     async def _drain(self, request: Request) -> Response:
         """Revoke whatever one holder has, before its machine is stopped."""
         asked = await _body(request, node_id=str)
-        leases = await self._snapshots.leases.get(fresh=True)
-        return await self._revoke_leases([(each.name, each.token) for each in leases if each.node_id == asked["node_id"]], force=False)
+        leases = [each for each in await self._snapshots.leases.get(fresh=True) if each.node_id == asked["node_id"]]
+        return await self._revoke_leases([(each.name, each.token, each.expires_in) for each in leases], force=False)
 
-    async def _revoke_leases(self, leases: list[tuple[str, int]], *, force: bool) -> Response:
-        """Revoke those of these names that still have this token: they may have new holders since the admin looked."""
-        revoked, free_in = 0, 0.0
-        for name, token in leases:
-            state = await self._coordinator.group_state(name, consistent=True, timeout=TIMEOUT_S)
-            for leader in state.leaders:
-                if leader.token == token:
-                    revoked += await self._coordinator.revoke(name, leader.slot, force=force, timeout=TIMEOUT_S)
-                    free_in = max(free_in, leader.expires_in)
+    async def _revoke_leases(self, leases: list[tuple[str, int, float]], *, force: bool) -> Response:
+        """Each is a name, a token and the seconds that are left. The name may have a new holder since the admin looked."""
+        ended = [left for name, token, left in leases if await self._coordinator.revoke(name, token=token, force=force, timeout=TIMEOUT_S)]
         self._snapshots.leases.expire()
-        return _json({"revoked": revoked, "free_in": 0 if force else free_in})
+        return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
     async def _steer(self, request: Request) -> Response:
         """One verb of ``coordinator.jobs``. An answer to a doubt names the call that the admin has seen."""

@@ -21,6 +21,7 @@ const LOOKS = {
 const KINDS = { job: "Job", schedule: "Schedule", celery: "Celery beat", apscheduler: "APScheduler" };
 const FILTERS = { all: "All", trouble: "Need you", running: "Running", paused: "Paused" };
 const SLOTS = 20;
+const OLD_S = 5;
 const TROUBLES_AT_FIRST = 4;
 const listing = { filter: "all", allTroubles: false };
 
@@ -30,6 +31,9 @@ const openStep = (run) => run.steps.find((step) => step.key);
 const took = (run) => (given(run.began) && given(run.ended) ? run.ended - run.began : run.running_for);
 
 // What the admin can do.
+
+const RETRY_COST = "It goes on now, with all its tries. Steps that are done stay done. Code outside a step runs again.";
+const CANCEL_COST = "The rest of its work is never done, and you cannot retry it. Steps that are done are not undone. Items that it has set aside go on.";
 
 function steer(question, body, done) {
   return () => confirmThen(question, async () => { await ask("api/job", typeof body === "function" ? body() : body); return done; });
@@ -84,13 +88,26 @@ function runActions(job, run, all) {
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && run.version > job.version;
   const version = stranded ? ` Version ${job.version} takes it over from version ${run.version}.` : "";
-  const retry = { title: `Retry run ${run.id}?`, verb: "Retry it", cost: `It goes on now, with all its tries. Steps that are done stay done. Code outside a step runs again.${version}` };
-  const cancel = { title: `Cancel run ${run.id}?`, verb: "Cancel it for good", danger: true, cost: "The rest of its work is never done, and you cannot retry it. Steps that are done are not undone. Items that it has set aside go on." };
+  const retry = { title: `Retry run ${run.id}?`, verb: "Retry it", cost: `${RETRY_COST}${version}` };
+  const cancel = { title: `Cancel run ${run.id}?`, verb: "Cancel it for good", danger: true, cost: CANCEL_COST };
   return [
     run.state === "in_doubt" && openStep(run) && answers(job, run),
     (stranded || ["failed", "retrying"].includes(run.state))
       && button("Retry", steer(retry, { ...body, verb: "retry", version: stranded ? job.version : null }, `Run ${run.id} is tried again.`)),
     all && button("Cancel run", steer(cancel, { ...body, verb: "cancel" }, `Run ${run.id} is cancelled.`)),
+  ];
+}
+
+// For the failed runs that the admin has seen.
+function failedActions(job) {
+  const ids = job.open.filter((run) => run.state === "failed").map((run) => run.id);
+  const forAll = (verb, done, question) => () => confirmThen(question, async () => {
+    for (const id of ids) await ask("api/job", { verb, name: job.name, id });
+    return `${ids.length} runs are ${done}.`;
+  });
+  return app.admin && ids.length > 1 && [
+    button(`Retry ${ids.length} failed`, forAll("retry", "tried again", { title: `Retry ${ids.length} failed runs?`, verb: "Retry them", cost: `For each: ${RETRY_COST}` })),
+    button(`Cancel ${ids.length} failed`, forAll("cancel", "cancelled", { title: `Cancel ${ids.length} failed runs?`, verb: "Cancel them for good", danger: true, cost: `For each: ${CANCEL_COST}` })),
   ];
 }
 
@@ -170,9 +187,10 @@ function troubleLine(job, trouble, named) {
 
 // The first screen.
 
-function jobsVerdict({ counts, statuses }) {
+function jobsVerdict({ counts, statuses, age, at }) {
   const words = { failed: "failed", overdue: "overdue", in_doubt: "in doubt", twice: "maybe twice", too_long: "too long", running: "running", ok: "OK", paused: "paused", new: "without a run yet" };
-  const parts = Object.entries(words).filter(([status]) => statuses[status]).map(([status, word]) => `${number(statuses[status])} ${word}`).join(" · ");
+  const sums = Object.entries(words).filter(([status]) => statuses[status]).map(([status, word]) => `${number(statuses[status])} ${word}`);
+  const parts = [sums.join(" · "), age > OLD_S && [" · read ", relative(at)]];
   if (!counts.trouble) {
     const all = counts.all === 1 ? "Your job" : `All ${number(counts.all)} jobs`;
     return verdict("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs you", parts);
@@ -288,7 +306,9 @@ async function jobTab(name, id) {
       ["Next run", nextRun(job)], ["Last good run", relative(good?.began)], ["Usual duration", duration(job.usual)],
       ["Kind", `${KINDS[job.kind] ?? job.kind}${job.version ? `, version ${job.version}` : ""}`],
     ]), job.history.some((each) => given(took(each))) && durations(job)),
-    opened > 0 && h("section", { id: "open-runs" }, h("h2", "Open runs", h("span", opened > job.open.length ? `${job.open.length} of ${number(opened)}` : number(opened))), runsTable(job, "open", job.open)),
+    opened > 0 && h("section", { id: "open-runs" },
+      h("div.bar", h("h2", "Open runs", h("span", opened > job.open.length ? `${job.open.length} of ${number(opened)}` : number(opened))), h("div.actions", failedActions(job))),
+      runsTable(job, "open", job.open)),
     h("section", { id: "recent-runs" }, h("h2", "Recent runs"), ended.length ? runsTable(job, "recent", ended) : h("div.card", empty("No run has ended yet", "The newest 20 will be listed here."))),
   ];
   const gone = [h("h2", { id: "details-title" }, id), empty("This run is not listed", "The page knows the open runs, and the newest 20 others.")];

@@ -67,6 +67,7 @@ class Reader:
         if not found:
             return now, []
         schedules = {key: record for prefix in ("schedule:", "schedule/") async for key, record in records.list(prefix)}
+        self._logs = {key: parsed for key, parsed in self._logs.items() if key in schedules}
         for each in found:
             with _noting(each):
                 await self._read_times(each, schedules)

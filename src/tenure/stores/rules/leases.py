@@ -350,7 +350,7 @@ class LeaseRules:
 
         return (yield from self.documents.change(NAMES + hold.name, edit)).value
 
-    def revoke(self, name: str, slot: int | None, force: bool, revocation: str) -> Rule[int]:
+    def revoke(self, name: str, slot: int | None, token: int | None, force: bool, revocation: str) -> Rule[int]:
         """End leases as an operator. The document keeps the id ``revocation``, so that a repetition spares their successors."""
 
         def edit(draft: Draft) -> int:
@@ -359,7 +359,7 @@ class LeaseRules:
                 return len(body["revocations"][revocation])
             self.names.tidy(body)
             live = [each for each in body.get("holders", ()) if slot in (None, each["slot"]) and "ended" not in each]
-            found = [each for each in live if force or "revoked" not in each]
+            found = [each for each in live if token in (None, each["token"]) and (force or "revoked" not in each)]
             for entry in found:
                 entry["revoked"] = True
                 self.names.tell(body, "revoked", entry, "forced" if force else "marked")
