@@ -90,20 +90,21 @@ def test_a_token_is_revoked_alone_and_never_its_successor(ways: Coordinators, na
         operator.revoke(name, 0, token=first.token)
 
 
+@pytest.mark.long
 def test_a_token_is_checked_in_the_step_that_revokes(ways: Coordinators, name: str, operator: Any) -> None:
     """The name changes hands all the time, so its holder is often gone between a look and the revocation."""
     asked, lost_tokens, over = set[int](), [], threading.Event()
 
     def take_turns() -> None:
         while not over.is_set():
-            if (lease := ways.one.acquire(name, wait_time=1)) is not None and not lease.release():
+            if (lease := ways.one.acquire(name)) is not None and not lease.release():
                 lost_tokens.append(lease.token)
 
     def revoke_the_holder() -> bool:
         if leader := operator.state(name).leader:
             asked.add(leader.token)
             operator.revoke(name, token=leader.token, force=True)
-        return len(asked) >= 30
+        return len(asked) >= 60
 
     with ThreadPoolExecutor() as pool:
         turns = [pool.submit(take_turns) for _ in range(3)]

@@ -28,6 +28,7 @@ STORED = Path(__file__).with_name("fingerprints.json")
 HELPERS: list[Any] = [
     header_of,
     is_member_list,
+    Batcher._propose,
     ClientConnection.held,
     Replication.replicate,
     SegmentLog._write,
