@@ -21,7 +21,6 @@ from tests.support import eventually
 from tests.web.support_shop import past, timed
 
 pytest.importorskip("starlette")
-pytest.importorskip("cronsim")
 from tenure.web import words
 from tenure.web.answers import details, gauges, overview
 from tenure.web.jobs import Job, judge
