@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
+import tenure.types
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -126,8 +127,11 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
         while not stop.wait(0.04):
             tenure.LeaderElector(admin).run_if_leader("busy", lambda: None)
 
-    for number in range(1000):
+    def report(number: int) -> None:
         past(admin, timed(f"report-{number}", "schedule" if number % 4 else "job", 86_400), 86_400, 5, failed=(0,) * (number % 40 == 1))
+
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(report, range(1000)))
     names = [f"tenant/{number}" for number in range(10_000)]
     sets = [admin.acquire_all(names[at : at + 64], lease_time=300) for at in range(0, len(names), 64)]
     events = threading.Thread(target=fifty_events_a_second)

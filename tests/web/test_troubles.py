@@ -147,9 +147,16 @@ def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypat
     from tenure.stores.backend import StoreBackend
 
     calls = []
+
+    def counted(real: Any) -> Any:
+        def call(*args: object) -> Any:
+            calls.append(real.__name__)
+            return real(*args)
+
+        return call
+
     for verb in ("read_record", "records", "leases", "state"):
-        real = getattr(StoreBackend, verb)
-        monkeypatch.setattr(StoreBackend, verb, lambda *args, verb=verb, real=real: calls.append(verb) or real(*args))
+        monkeypatch.setattr(StoreBackend, verb, counted(getattr(StoreBackend, verb)))
     with tenure.connect(f"sqlite:///{tmp_path}/leases.db") as coordinator:
         for number in range(6):
             past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
