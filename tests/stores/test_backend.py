@@ -233,7 +233,8 @@ def test_release_after_a_loss_is_confirmed_and_keeps_the_min_lease_time(url: str
 
 
 def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, earlier = MemoryStore.read, []
+    read = MemoryStore.read
+    earlier: list[int] = []
 
     def stand_still(store: MemoryStore, key: str, timeout: float) -> Seen:
         monkeypatch.setattr(MemoryStore, "read", read)
