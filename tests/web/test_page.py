@@ -120,6 +120,7 @@ def test_a_wrong_password_shows_nothing(browser: Browser, url: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
 def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
     stop = threading.Event()
 
