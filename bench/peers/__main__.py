@@ -1,4 +1,4 @@
-"""Compares tenure with Redis, etcd and ZooKeeper on this machine, and writes ``docs/performance.md``."""
+"""Compares tenure with Redis, PostgreSQL, etcd, ZooKeeper and their locks on this machine, and writes ``docs/performance.md``."""
 
 from __future__ import annotations
 
@@ -13,28 +13,31 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench.peers import install, page
-from bench.peers.page import GROUPS, Group, Results
+from bench.peers.page import GROUPS, PARTS, About, Group, Results, server_of
 from bench.peers.servers import SYSTEMS, Leader, version
 from bench.report import ROOT, say, surroundings
 
-ROUNDS = 7
-MINUTES_MAX = 10
+ROUNDS = 5
 SECONDS = 1.0
 QUICK_SECONDS = 0.3
 MEASURED_WITHIN_S = 30
-PACKAGES = ("uvloop", "redis", "hiredis", "kazoo", "etcd3gw", "aetcd", "grpcio")
+PEERS = ("redis", "postgresql", "etcd", "zookeeper")
+PACKAGES = ("uvloop", "redis", "hiredis", "psycopg", "tooz", "celery-redbeat", "kazoo", "etcd3gw", "aetcd", "grpcio")
+SAVED = install.HOME / "parts.json"
 
-DESCRIPTION = f"""\
-Compares tenure with Redis, etcd and ZooKeeper on this machine.
+DESCRIPTION = """\
+Compares tenure with Redis, PostgreSQL, etcd, ZooKeeper and their locks on this machine.
 
-It starts all of them on loopback, measures them in turns, stops them, and writes the tables and plots of docs/performance.md.
-It takes about {ROUNDS + 1} minutes, and begins no round after {MINUTES_MAX}. Use an idle machine.
+It starts the servers on loopback, measures them in turns, stops them, and writes the tables and plots of docs/performance.md.
+Each part takes two to five minutes. Use an idle machine.
 """
 EPILOG = """\
 The first run gets what is missing into build/peers: etcd and ZooKeeper with apt-get, redis-server and Java with micromamba, and the
 Python clients with pip. A redis-server, etcd or java on your PATH is used instead. Nothing is installed in the system.
+PostgreSQL and pytest must be installed already.
 
     python -m bench.peers                            everything, and the page
+    python -m bench.peers --part kill                one part; the page is written once every part has run
     python -m bench.peers --quick                    one short round, which is only printed
     python -m bench.peers --quick --only redis       only tenure and Redis
 """
@@ -55,16 +58,17 @@ def measure(group: Group, system: str, leader: Leader, seconds: float) -> page.F
     return figures
 
 
-def run_round(number: int, leaders: dict[str, Leader], seconds: float, results: Results) -> None:
+def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seconds: float, results: Results) -> None:
     """Measure every group with every system, one after the other. Each round begins with another system."""
-    for group in GROUPS:
-        systems = [system for system in group.names if system in leaders]
+    for group in groups:
+        systems = [system for system in group.names if server_of(system) in leaders]
         start = number % len(systems)
-        line = f"round {number + 1}, {group.title}:"
+        line = f"round {number + 1}, {group.key}:"
         for system in systems[start:] + systems[:start]:
-            figures = measure(group, system, leaders[system], seconds)
-            results.setdefault(group.title, {}).setdefault(system, []).append(figures)
-            line += f"  {system} {figures['per_s']:,.0f}" if figures else f"  {system} failed"
+            figures = measure(group, system, leaders[server_of(system)], seconds)
+            results.setdefault(group.key, {}).setdefault(system, []).append(figures)
+            shown = figures and (page.duration(figures["p50_us"]) if group.client == "waits" else f"{figures['per_s']:,.0f}")
+            line += f"  {system} {shown or 'failed'}"
         say(line, sys.stderr)
 
 
@@ -80,45 +84,59 @@ def flush_us(directory: Path) -> float:
     return sorted(took)[100] * 1e6
 
 
+def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[Results, dict[str, str]]:
+    """Start the servers that one part needs, and measure it. Also returns its surroundings."""
+    groups = [group for group in GROUPS if group.part == part]
+    needed = dict.fromkeys(server_of(system) for group in groups for system in group.names)
+    about, results, leaders = surroundings(PACKAGES), Results(), {}
+    about["machine"], _, about["load"] = about["machine"].rpartition(", load ")
+    with ExitStack() as stack:
+        temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-peers-")))
+        for server in needed:
+            if server.removesuffix("-durable") not in set(PEERS) - set(peers):
+                say(f"starting {server}", sys.stderr)
+                (temporary / server).mkdir()
+                leaders[server] = stack.enter_context(SYSTEMS[server](temporary / server))
+        about["servers"] = ", ".join(version(server, leaders[server]) for server in peers if server in leaders)
+        about["disk"], about["rounds"] = f"{flush_us(temporary):.0f} µs", str(rounds)
+        if "zookeeper" in leaders and seconds == SECONDS:
+            say("a round that does not count: Java compiles ZooKeeper", sys.stderr)
+            run_round(0, groups, {"zookeeper": leaders["zookeeper"]}, 3 * seconds, {})
+        for number in range(rounds):
+            run_round(number, groups, leaders, seconds, results)
+    return results, about
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         "python -m bench.peers", description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("--part", action="append", choices=PARTS, help="only this part; you may give several")
     parser.add_argument("--quick", action="store_true", help="one round of short measurements; the page is not written")
     parser.add_argument("--only", help="the peers to compare with, such as redis,etcd; the page is not written")
     parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"how many (default {ROUNDS})")
     options = parser.parse_args()
-    peers = options.only.split(",") if options.only else ["redis", "etcd", "zookeeper"]
-    if unknown := set(peers) - {"redis", "etcd", "zookeeper"}:
-        parser.error(f"unknown peer {', '.join(sorted(unknown))}; choose from redis, etcd and zookeeper")
-    results: Results = {}
-    with ExitStack() as stack:
-        temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-peers-")))
+    peers = options.only.split(",") if options.only else list(PEERS)
+    if unknown := set(peers) - set(PEERS):
+        parser.error(f"unknown peer {', '.join(sorted(unknown))}; choose from {', '.join(PEERS)}")
+    counts = not options.quick and not options.only
+    results, about = Results(), About()
+    if counts and options.part and SAVED.exists():
+        results, about = json.loads(SAVED.read_text())
+    try:
         say("getting what is missing", sys.stderr)
-        try:
-            install.libraries()
-            about = surroundings(PACKAGES)
-            leaders = {}
-            for system in ("tenure", "tenure-fsync", *peers, "echo", "relay", "relay-fsync"):
-                say(f"starting {system}", sys.stderr)
-                (temporary / system).mkdir()
-                leaders[system] = stack.enter_context(SYSTEMS[system](temporary / system))
-            leaders["tenure-auto-extend"] = leaders["tenure"]
-        except install.CannotInstall as reason:
-            raise SystemExit(f"python -m bench.peers: {reason}") from None
-        about["servers"] = ", ".join(version(system, leaders[system]) for system in peers)
-        about["disk"] = f"{flush_us(temporary):.0f} µs for an fdatasync of 4 KiB"
-        begun = time.monotonic()
-        if not options.quick:
-            say("a short round that does not count: everything warms up", sys.stderr)
-            run_round(0, leaders, QUICK_SECONDS, {})
-        for number in range(1 if options.quick else options.rounds):
-            if time.monotonic() - begun < MINUTES_MAX * 60:
-                run_round(number, leaders, QUICK_SECONDS if options.quick else SECONDS, results)
+        install.libraries()
+        for part in options.part or PARTS:
+            found, about[part] = run_part(part, peers, *(1, QUICK_SECONDS) if options.quick else (options.rounds, SECONDS))
+            results.update(found)
+            if counts:
+                SAVED.parent.mkdir(parents=True, exist_ok=True)
+                SAVED.write_text(json.dumps([results, about]))
+    except install.CannotInstall as reason:
+        raise SystemExit(f"python -m bench.peers: {reason}") from None
     parts = page.parts(results, about)
     say("\n\n".join(parts.values()))
-    if not options.quick and not options.only:
-        (install.HOME / "results.json").write_text(json.dumps({"about": about, "results": results}))
+    if counts and about.keys() == set(PARTS):
         page.write(parts, results)
 
 

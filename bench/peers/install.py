@@ -18,8 +18,9 @@ HOME = ROOT / "build" / "peers"
 # The release whose packages have a current etcd and ZooKeeper. Both run on other releases, too.
 RELEASE = "trixie"
 ZOOKEEPER = ("libzookeeper-java", "libslf4j-java", "libdropwizard-metrics-java", "libsnappy-java", "libcommons-io-java", "libnetty-java")
-JARS = ("zookeeper", "zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*")
-CLIENTS = ("redis", "kazoo", "etcd3gw", "aetcd", "matplotlib")
+# ``zookeeper`` comes last. Its manifest adds jars of /usr/share/java, and those of another release would hide the ones after it.
+JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
+CLIENTS = ("redis", "kazoo", "etcd3gw", "aetcd", "psycopg", "psycopg2", "tooz", "redbeat", "matplotlib")
 
 
 class CannotInstall(RuntimeError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
@@ -12,52 +12,81 @@ from bench.report import ROOT
 PAGE = ROOT / "docs" / "performance.md"
 IMAGES = ROOT / "docs" / "images"
 BUSY_LOAD = 0.7
-OURS = ("tenure", "tenure-fsync")
 
 Figures = dict[str, float]
 Results = dict[str, dict[str, list[Figures | None]]]
 """By group and system: one measurement of each round, None if it failed."""
+About = dict[str, dict[str, str]]
+"""By part: the surroundings of its run."""
 
+OURS = ("tenure", "tenure-process")
 THREADS = {
-    "tenure": "tenure, `run_if_leader`",
-    "tenure-fsync": "the same with fsync",
+    "tenure": "tenure",
+    "tenure-process": "tenure without fsync",
     "redis": "Redis, `Lock` of redis-py",
-    "etcd": "etcd, `Lock` of etcd3gw",
+    "redis-durable": "Redis with a replica and fsync",
+    "etcd": "etcd, its lock service",
     "zookeeper": "ZooKeeper, `Lock` of kazoo",
 }
-TASKS = {**THREADS, "redis": "Redis, `Lock` of redis.asyncio", "etcd": "etcd, `Lock` of aetcd"}
-del TASKS["zookeeper"]
-ONE_THREAD = {**THREADS, "tenure-auto-extend": "tenure with `auto_extend`", "relay": "relay, no lock: two messages on a plain socket"}
+TASKS = {**{system: THREADS[system] for system in OURS}, "redis": "Redis, `Lock` of redis.asyncio", "etcd": "etcd, `Lock` of aetcd"}
+ONE_THREAD = {**THREADS, "tenure/auto-extend": "tenure with `auto_extend`", "relay": "relay, no lock"}
 SERVERS = {
-    "tenure": "tenure",
-    "tenure-fsync": "tenure with fsync",
+    **{system: THREADS[system] for system in OURS},
     "redis": "Redis",
     "etcd": "etcd",
     "zookeeper": "ZooKeeper",
     "echo": "echo, no lock",
-    "relay": "relay, no lock",
-    "relay-fsync": "relay with fsync",
+    "relay-fsync": "relay, no lock",
+    "relay": "relay without fsync",
 }
+STORES = {
+    "tenure": "tenure on its raft group",
+    "postgresql/tenure": "tenure on PostgreSQL",
+    "postgresql": "PostgreSQL, advisory lock",
+    "postgresql/tooz": "tooz on PostgreSQL",
+    "redis/tenure": "tenure on Redis",
+    "redis": THREADS["redis"],
+    "redis/tooz": "tooz on Redis",
+    "etcd/tenure": "tenure on etcd",
+    "etcd": THREADS["etcd"],
+    "etcd/tooz": "tooz on etcd",
+}
+KILLED = {**STORES, "redis/redbeat": "RedBeat on Redis"}
 
 
 @dataclass(frozen=True)
 class Group:
-    """Measurements that are compared with each other: the same client's work on several systems."""
+    """Measurements that are compared with each other: the same client's work on several systems. A part can be run alone."""
 
+    part: str
     title: str
     client: str
     arguments: tuple[str, ...]
     names: dict[str, str]
 
+    @property
+    def key(self) -> str:
+        return f"{self.part}, {self.title}"
+
 
 GROUPS = (
-    Group("1 thread", "users", ("threads", "1"), ONE_THREAD),
-    Group("16 threads", "users", ("threads", "16"), THREADS),
-    Group("1 task", "users", ("tasks", "1"), TASKS),
-    Group("16 tasks", "users", ("tasks", "16"), TASKS),
-    Group("1 connection", "thin", ("1",), SERVERS),
-    Group("256 connections", "thin", ("256",), SERVERS),
+    Group("threads", "1 thread", "users", ("threads", "1"), ONE_THREAD),
+    Group("threads", "16 threads", "users", ("threads", "16"), THREADS),
+    Group("tasks", "1 task", "users", ("tasks", "1"), TASKS),
+    Group("tasks", "16 tasks", "users", ("tasks", "16"), TASKS),
+    Group("servers", "1 connection", "thin", ("1",), SERVERS),
+    Group("servers", "256 connections", "thin", ("256",), SERVERS),
+    Group("stores-1", "1 thread", "users", ("threads", "1"), STORES),
+    Group("stores-16", "16 threads", "users", ("threads", "16"), STORES),
+    Group("release", "after a release", "waits", ("release",), STORES),
+    Group("kill", "after `kill -9`", "waits", ("kill",), KILLED),
 )
+PARTS = list(dict.fromkeys(group.part for group in GROUPS))
+PYTHON, THIN, ON_STORES = GROUPS[:4], GROUPS[4:6], GROUPS[6:]
+
+
+def server_of(system: str) -> str:
+    return system.partition("/")[0]
 
 
 def middle(rounds: Sequence[Figures | None], name: str) -> float:
@@ -73,28 +102,60 @@ def ratio(ours: Sequence[Figures | None], theirs: Sequence[Figures | None]) -> s
     return f"**{median(found):.{digits}f}** ({min(found):.{digits}f} to {max(found):.{digits}f})"
 
 
+def rows(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
+    return "\n".join([f"| {' | '.join(head)} |", "|---" * len(head) + "|", *(f"| {' | '.join(cells)} |" for cells in body)])
+
+
+def duration(microseconds: float) -> str:
+    return f"{microseconds / 1e6:.1f} s" if microseconds >= 995_000 else f"{float(f'{microseconds / 1000:.2g}'):g} ms"
+
+
 def table(group: Group, results: Results) -> str:
-    measured = results[group.title]
-    lines = [f"| {group.title} | a second | p50 | tenure / it | tenure with fsync / it |", "|---|---|---|---|---|"]
+    measured, body = results.get(group.key, {}), []
     for system, name in group.names.items():
-        rounds = measured.get(system, [])
-        if not any(rounds):
-            continue
-        ratios = ["", ""] if system in OURS else [ratio(measured[own], rounds) for own in OURS]
-        cells = [name, f"{middle(rounds, 'per_s'):,.0f}", f"{middle(rounds, 'p50_us') / 1000:.3g} ms", *ratios]
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+        if any(rounds := measured.get(system, [])):
+            ratios = ["", ""] if system in OURS else [ratio(measured[own], rounds) for own in OURS]
+            body.append([name, f"{middle(rounds, 'per_s'):,.0f}", duration(middle(rounds, "p50_us")), *ratios])
+    return rows([group.title, "a second", "p50", "tenure / it", "without fsync / it"], body)
 
 
-def parts(results: Results, about: dict[str, str]) -> dict[str, str]:
+def store_table(results: Results) -> str:
+    def cell(group: Group, system: str) -> str:
+        if not any(rounds := results.get(group.key, {}).get(system, [])):
+            return ""
+        return duration(middle(rounds, "p50_us")) if group.client == "waits" else f"{middle(rounds, 'per_s'):,.0f}"
+
+    head = [group.title if group.client == "waits" else f"{group.title}, a second" for group in ON_STORES]
+    return rows(["", *head], ([name, *(cell(group, system) for group in ON_STORES)] for system, name in KILLED.items()))
+
+
+def store_ratios(results: Results) -> str:
+    groups = [group for group in ON_STORES if group.names is STORES]
+
+    def cell(group: Group, system: str) -> str:
+        measured = results.get(group.key, {})
+        return ratio(measured.get(f"{server_of(system)}/tenure", []), measured.get(system, []))
+
+    body = ([name, *(cell(group, system) for group in groups)] for system, name in STORES.items() if "tenure" not in system)
+    return rows(["tenure on the same server / it", *(group.title for group in groups)], body)
+
+
+def parts(results: Results, about: About) -> dict[str, str]:
     """The measured parts of the page by name."""
-    rounds = max(len(found) for found in results["1 thread"].values())
-    facts = {**about, "rounds": str(rounds), "client": shares(results)}
+    facts: dict[str, dict[str, None]] = {}
+    for found in about.values():
+        for name in ("machine", "versions", "servers", "commit"):
+            facts.setdefault(name, {}).update(dict.fromkeys(found[name].split(", ")))
+    surroundings = [[name, "; ".join(filter(None, values))] for name, values in facts.items()]
+    runs = [[f"`{part}`", found["rounds"], found["load"], found["disk"]] for part, found in about.items()]
     return {
-        "load": busy(float(about["machine"].rpartition("load ")[2])),
-        "python": "\n\n".join(table(group, results) for group in GROUPS if group.client == "users"),
-        "servers": "\n\n".join(table(group, results) for group in GROUPS if group.client == "thin"),
-        "surroundings": "\n".join(["| | |", "|---|---|", *(f"| {name} | {value.replace(', ', '; ')} |" for name, value in facts.items())]),
+        "load": busy(max(float(found["load"]) for found in about.values())),
+        "stores": store_table(results) + "\n\n" + store_ratios(results),
+        "python": "\n\n".join(table(group, results) for group in PYTHON),
+        "servers": "\n\n".join(table(group, results) for group in THIN),
+        "surroundings": rows(["", ""], [*surroundings, ["client", shares(results)]])
+        + "\n\n"
+        + rows(["part", "rounds", "load at its start", "fdatasync of 4 KiB"], runs),
     }
 
 
@@ -103,14 +164,14 @@ def busy(load: float) -> str:
     if load < BUSY_LOAD:
         return "The machine had nothing else to do."
     return (
-        f"**The machine was busy** with other programs (load {load:.0f}) when this was measured, so the ranges are wide. "
+        f"**The machine was busy** with other programs (load up to {load:.0f}) when this was measured, so the ranges are wide. "
         "That slows three servers that wait for each other more than a single one."
     )
 
 
 def shares(results: Results) -> str:
     """How much of a core the thin client itself takes: near 1 it would be what is measured."""
-    measured = {name: rounds for name, rounds in results["256 connections"].items() if any(rounds)}
+    measured = {name: rounds for name, rounds in results.get(THIN[-1].key, {}).items() if any(rounds)}
     found = ", ".join(f"{name} {middle(rounds, 'client'):.2f}" for name, rounds in measured.items())
     return f"of a core at 256 connections: {found}"
 
@@ -128,8 +189,9 @@ def fill(text: str, parts: dict[str, str]) -> str:
 def write(parts: dict[str, str], results: Results) -> None:
     """Put what was measured into the page, and draw its plots."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
-    draw("performance-python.svg", [group for group in GROUPS if group.client == "users"], results)
-    draw("performance-servers.svg", [group for group in GROUPS if group.client == "thin"], results)
+    draw("performance-python.svg", PYTHON, results)
+    draw("performance-servers.svg", THIN, results)
+    draw("performance-stores.svg", ON_STORES[:2], results)
 
 
 def draw(file: str, groups: Sequence[Group], results: Results) -> None:
@@ -139,16 +201,16 @@ def draw(file: str, groups: Sequence[Group], results: Results) -> None:
 
     grey = "#7d8590"
     mpl.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": file, "font.family": "sans-serif", "text.color": grey})
-    figure = Figure(figsize=(9, 1.9 * len(groups) / 2 + 0.3), layout="constrained")
+    figure = Figure(figsize=(9, sum(0.25 * len(group.names) + 0.4 for group in groups[::2])), layout="constrained")
     plots: Any = figure.subplots(len(groups) // 2, 2, squeeze=False)
     for group, plot in zip(groups, plots.flat, strict=True):
-        systems = [system for system in group.names if any(results[group.title].get(system, []))]
-        rates = [middle(results[group.title][system], "per_s") for system in systems]
-        colors = ["#388bfd" if system.startswith("tenure") else "#8b949e" for system in systems]
-        bars = plot.barh([SERVERS.get(system, group.names[system]).replace("`", "") for system in systems], rates, color=colors, height=0.7)
+        systems = [system for system in group.names if any(results[group.key].get(system, []))]
+        rates = [middle(results[group.key][system], "per_s") for system in systems]
+        colors = ["#388bfd" if "tenure" in system else "#8b949e" for system in systems]
+        bars = plot.barh([group.names[system].replace("`", "") for system in systems], rates, color=colors, height=0.7)
         plot.bar_label(bars, [f"{rate:,.0f}" for rate in rates], padding=4, color=grey, fontsize=9)
         plot.set_title(group.title, loc="left", fontsize=10, fontweight="bold")
-        plot.margins(x=0.15)
+        plot.margins(x=0.2)
         plot.invert_yaxis()
         plot.xaxis.set_visible(False)
         plot.tick_params(length=0, labelcolor=grey, labelsize=9)

@@ -15,10 +15,16 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from bench.build import compiled
 from bench.group import running_echo, running_group
 from bench.peers import install
+from bench.peers.locks import url
+from tenure.stores import lookup
+from tenure.stores.connect import prepare
 from tenure.testing import eventually, free_ports
+from tests.support_postgres import running_postgres
 
 Leader = Callable[[], str]
 READY_WITHIN_S = 60.0
@@ -83,14 +89,41 @@ def relay(directory: Path, durability: str) -> Iterator[Leader]:
         yield partial(find, [f"127.0.0.1:{port}"], lambda address: ask(address, b"ping") == "ping")
 
 
+def start_redis(stack: ExitStack, directory: Path, *options: str) -> str:
+    program, (port,) = install.from_conda("redis-server", "redis-server"), free_ports(1)
+    directory.mkdir(exist_ok=True)
+    start(stack, [program, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", str(directory), *options], directory / "log")
+    return find([f"127.0.0.1:{port}"], lambda address: "PONG" in ask(address, b"PING\r\n"))
+
+
 @contextmanager
 def redis(directory: Path) -> Iterator[Leader]:
-    program = install.from_conda("redis-server", "redis-server")
+    with ExitStack() as stack:
+        address = start_redis(stack, directory)
+        # As ``tenure init`` does: the first lease need not wait.
+        prepare(lookup.find(f"redis://{address}"), READY_WITHIN_S)
+        yield lambda: address
+
+
+@contextmanager
+def durable_redis(directory: Path) -> Iterator[Leader]:
+    """A primary and a replica, which sync each write to disk."""
+    options = ("--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0")
+    with ExitStack() as stack:
+        primary = start_redis(stack, directory, *options)
+        start_redis(stack, directory / "replica", *options, "--replicaof", *primary.split(":"))
+        yield partial(find, [primary], lambda address: "state=online" in ask(address, b"INFO replication\r\n"))
+
+
+@contextmanager
+def postgresql(directory: Path) -> Iterator[Leader]:
     (port,) = free_ports(1)
     with ExitStack() as stack:
-        options = ["--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no", "--dir", str(directory)]
-        start(stack, [program, *options], directory / "log")
-        yield partial(find, [f"127.0.0.1:{port}"], lambda address: "PONG" in ask(address, b"PING\r\n"))
+        try:
+            stack.enter_context(running_postgres(port))
+        except pytest.skip.Exception as reason:
+            raise install.CannotInstall(f"{reason}; or leave it out with --only") from None
+        yield lambda: f"127.0.0.1:{port}"
 
 
 @contextmanager
@@ -133,9 +166,11 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
 
 
 SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
-    "tenure": partial(tenure, durability="process"),
-    "tenure-fsync": partial(tenure, durability="fsync"),
+    "tenure": partial(tenure, durability="fsync"),
+    "tenure-process": partial(tenure, durability="process"),
     "redis": redis,
+    "redis-durable": durable_redis,
+    "postgresql": postgresql,
     "etcd": etcd,
     "zookeeper": zookeeper,
     "echo": echo,
@@ -148,6 +183,11 @@ def version(system: str, leader: Leader) -> str:
     """Name and version of a running peer."""
     if system == "redis":
         found = re.search(r"redis_version:(\S+)", ask(leader(), b"INFO server\r\n"))
+    elif system == "postgresql":
+        import psycopg
+
+        with psycopg.connect(url(system, leader())) as connection:
+            found = re.search(r"([\d.]+)", connection.info.parameter_status("server_version") or "")
     elif system == "zookeeper":
         found = re.search(r"version: ([\d.]+)", ask(leader(), b"srvr"))
     else:

@@ -166,7 +166,7 @@ class Etcd:
 
 
 WIRES: dict[str, type[Any]] = {
-    "tenure": Tenure, "tenure-fsync": Tenure, "redis": Redis, "etcd": Etcd, "zookeeper": ZooKeeper,
+    "tenure": Tenure, "tenure-process": Tenure, "redis": Redis, "etcd": Etcd, "zookeeper": ZooKeeper,
     "echo": Echo, "relay": Echo, "relay-fsync": Echo,
 }  # fmt: skip
 

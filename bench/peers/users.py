@@ -21,9 +21,12 @@ from typing import Any
 import tenure
 import tenure.electors
 from bench.peers import install
+from bench.peers.locks import Terms, is_tenure, locks_of, url
 
 LEASE_S = 60
 WARM_UP_S = 0.4
+# An earlier measurement may have left a lock behind.
+NAME = f"job-{os.getpid()}"
 
 
 def work() -> int:
@@ -36,33 +39,17 @@ async def work_async() -> int:
 
 def blocking(system: str, address: str, callers: int) -> Callable[[int], int | None]:
     """A function that runs the work once under the lock of this caller."""
-    host, port = address.split(":")
-    if system.startswith("tenure"):
-        elector = tenure.LeaderElector(tenure.connect(address), tenure.ElectionOptions(auto_extend=system == "tenure-auto-extend"))
-        return lambda caller: elector.run_if_leader(f"job-{caller}", work)
+    if is_tenure(system):
+        options = tenure.ElectionOptions(auto_extend=system == "tenure/auto-extend")
+        elector = tenure.LeaderElector(tenure.connect(url(system, address)), options)
+        return lambda caller: elector.run_if_leader(f"{NAME}-{caller}", work)
     if system == "relay":
+        host, port = address.split(":")
         return two_messages(socket.create_connection((host, int(port))))
-    lock: Callable[[int], Any]
-    if system == "redis":
-        import redis
-
-        server = redis.Redis(host, int(port))
-        lock = lambda caller: server.lock(f"job-{caller}", timeout=LEASE_S)  # noqa: E731
-    elif system == "zookeeper":
-        from kazoo.client import KazooClient
-
-        client = KazooClient(address)
-        client.start()
-        lock = [client.Lock(f"/job-{caller}") for caller in range(callers)].__getitem__
-    else:
-        import etcd3gw
-
-        # A client has one HTTP connection.
-        clients = [etcd3gw.client(host=host, port=int(port)) for _ in range(callers)]
-        lock = lambda caller: clients[caller].lock(f"job-{caller}", ttl=LEASE_S)  # noqa: E731
+    locks = [locks_of(system, address, Terms(LEASE_S)) for _ in range(callers)]
 
     def run(caller: int) -> int:
-        with lock(caller):
+        with locks[caller](f"{NAME}-{caller}"):
             return work()
 
     return run
@@ -83,21 +70,21 @@ def two_messages(connection: socket.socket) -> Callable[[int], int]:
 async def awaitable(system: str, address: str) -> Callable[[int], Awaitable[int | None]]:
     """The same for asyncio."""
     host, port = address.split(":")
-    if system.startswith("tenure"):
+    if is_tenure(system):
         elector = tenure.electors.AsyncLeaderElector(await tenure.aio.connect(address))
-        return lambda caller: elector.run_if_leader(f"job-{caller}", work_async)
+        return lambda caller: elector.run_if_leader(f"{NAME}-{caller}", work_async)
     lock: Callable[[int], Any]
     if system == "redis":
         import redis.asyncio
 
         server = redis.asyncio.Redis(host=host, port=int(port))
-        lock = lambda caller: server.lock(f"job-{caller}", timeout=LEASE_S)  # noqa: E731
+        lock = lambda caller: server.lock(f"{NAME}-{caller}", timeout=LEASE_S)  # noqa: E731
     else:
         import aetcd
 
         client = aetcd.Client(host=host, port=int(port))
         await client.connect()
-        lock = lambda caller: client.lock(f"job-{caller}".encode(), ttl=LEASE_S)  # noqa: E731
+        lock = lambda caller: client.lock(f"{NAME}-{caller}".encode(), ttl=LEASE_S)  # noqa: E731
 
     async def run(caller: int) -> int:
         async with lock(caller):
@@ -157,7 +144,10 @@ async def in_tasks(system: str, address: str, callers: int, seconds: float) -> d
 def main(system: str, address: str, kind: str, callers: int, seconds: float) -> None:
     install.libraries()
     if kind == "threads":
-        figures = in_threads(blocking(system, address, callers), callers, seconds)
+        run = blocking(system, address, callers)
+        # The first lock may take longer than the warm-up.
+        run(0)
+        figures = in_threads(run, callers, seconds)
     else:
         import uvloop
 

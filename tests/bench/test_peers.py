@@ -35,11 +35,11 @@ def test_ratios_are_taken_inside_a_round() -> None:
 
 
 def test_a_new_measurement_replaces_the_last_one_on_the_page() -> None:
-    results = {group.title: {system: figures(12_345) for system in group.names} for group in page.GROUPS}
-    text = page.PAGE.read_text()
-    filled = page.fill(text, page.parts(results, {"machine": "a machine of this test, load 3.0"}))
-    # One row for each system in each group.
-    assert filled.count("| 12,345 |") == sum(len(group.names) for group in page.GROUPS)
+    results = {group.key: {system: figures(12_345) for system in group.names} for group in page.GROUPS}
+    about = dict.fromkeys(("machine", "versions", "servers", "commit", "rounds", "disk"), "a machine of this test")
+    filled = page.fill(page.PAGE.read_text(), page.parts(results, {"threads": {**about, "load": "3.0"}}))
+    # One figure for each system in each group.
+    assert filled.count(" 12,345 ") == sum(len(group.names) for group in page.GROUPS if group.client != "waits")
     assert "a machine of this test" in filled
-    assert "(load 3)" in filled
-    assert "nothing else to do" in page.fill(filled, page.parts(results, {"machine": "load 0.1"}))
+    assert "(load up to 3)" in filled
+    assert "nothing else to do" in page.fill(filled, page.parts(results, {"threads": {**about, "load": "0.1"}}))

@@ -1,0 +1,153 @@
+"""The lock of each system, for a caller that blocks. ``SERVER/CLIENT`` names a client other than the server's usual one."""
+
+from __future__ import annotations
+
+import base64
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NamedTuple
+
+import tenure
+
+WAIT_S = 60
+
+Locks = Callable[[str], AbstractContextManager[Any]]
+"""One caller's way to a lock by name. Entering the lock waits for it."""
+
+
+class Terms(NamedTuple):
+    """``renewed``: the holder renews its lease three times in each ``lease_s``."""
+
+    lease_s: int = 60
+    renewed: bool = False
+
+    def keep(self, renew: Callable[[], object]) -> None:
+        """Renew until the process ends."""
+
+        def loop() -> None:
+            while True:
+                time.sleep(self.lease_s / 3)
+                renew()
+
+        if self.renewed:
+            threading.Thread(target=loop, daemon=True).start()
+
+
+def url(system: str, address: str) -> str:
+    """What tenure connects to."""
+    urls = {"redis": f"redis://{address}", "postgresql": f"postgresql://shop@{address}/postgres", "etcd": f"etcd://{address}"}
+    return urls.get(system.partition("/")[0], address)
+
+
+def _tenure(system: str, address: str, terms: Terms) -> Locks:
+    coordinator = tenure.connect(url(system, address))
+
+    def lock(name: str) -> tenure.Lease:
+        lease = coordinator.acquire(name, lease_time=terms.lease_s, wait_time=WAIT_S, auto_extend=terms.renewed)
+        assert lease is not None
+        return lease
+
+    return lock
+
+
+def _redis(system: str, address: str, terms: Terms) -> Locks:
+    import redis
+
+    # WAIT waits for the writes of its own connection.
+    server: Any = redis.Redis.from_url(f"redis://{address}", single_connection_client=system == "redis-durable")
+
+    @contextmanager
+    def lock(name: str) -> Iterator[None]:
+        with server.lock(name, timeout=terms.lease_s, thread_local=False) as held:
+            if system == "redis-durable":
+                # The replica syncs before it answers. WAITAOF promises the same, but often took a second for one caller.
+                server.wait(1, 0)
+            terms.keep(held.reacquire)
+            yield
+
+    return lock
+
+
+def _advisory(system: str, address: str, terms: Terms) -> Locks:
+    import psycopg
+
+    connection = psycopg.connect(url(system, address), autocommit=True)
+
+    @contextmanager
+    def lock(name: str) -> Iterator[None]:
+        connection.execute("SELECT pg_advisory_lock(hashtext(%s))", [name])
+        yield
+        connection.execute("SELECT pg_advisory_unlock(hashtext(%s))", [name])
+
+    return lock
+
+
+def _etcd(system: str, address: str, terms: Terms) -> Locks:
+    """etcd's own lock service, with one lease for all locks of a caller."""
+    import etcd3gw
+
+    host, port = address.split(":")
+    client, renewer = (etcd3gw.client(host=host, port=int(port)) for _ in range(2))
+    lease = renewer.lease(terms.lease_s)
+    terms.keep(lease.refresh)
+
+    @contextmanager
+    def lock(name: str) -> Iterator[None]:
+        held = client.post(client.get_url("/lock/lock"), json={"name": base64.b64encode(name.encode()).decode(), "lease": lease.id})
+        yield
+        client.post(client.get_url("/lock/unlock"), json={"key": held["key"]})
+
+    return lock
+
+
+def _zookeeper(system: str, address: str, terms: Terms) -> Locks:
+    from kazoo.client import KazooClient
+
+    client, locks = KazooClient(address), dict[str, Any]()
+    client.start()
+    return lambda name: locks.get(name) or locks.setdefault(name, client.Lock(f"/{name}"))
+
+
+def _tooz(system: str, address: str, terms: Terms) -> Locks:
+    from tooz import coordination
+
+    at = url(system, address).replace("etcd:", "etcd3+http:")
+    coordinator = coordination.get_coordinator(f"{at}?lock_timeout={terms.lease_s}", os.urandom(8).hex().encode())
+    coordinator.start()
+    terms.keep(coordinator.heartbeat)
+    return lambda name: coordinator.get_lock(name.encode())
+
+
+def _redbeat(system: str, address: str, terms: Terms) -> Locks:
+    """A real Celery beat. It has its lock when it announces its start, and never releases it."""
+    from celery import Celery
+    from celery.beat import Service
+    from celery.signals import beat_init
+    from redbeat import RedBeatScheduler
+
+    @contextmanager
+    def lock(name: str) -> Iterator[None]:
+        app, leads = Celery(broker=url(system, address)), threading.Event()
+        app.conf.update(redbeat_key_prefix=name, redbeat_lock_timeout=terms.lease_s)
+        beat_init.connect(lambda **_: leads.set(), weak=False)
+        beat = Service(app, max_interval=terms.lease_s / 3, scheduler_cls=RedBeatScheduler)
+        threading.Thread(target=beat.start, daemon=True).start()
+        leads.wait()
+        yield
+
+    return lock
+
+
+def is_tenure(system: str) -> bool:
+    return "tenure" in system
+
+
+def locks_of(system: str, address: str, terms: Terms) -> Locks:
+    """Connect as one caller."""
+    others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
+    others |= {"tooz": _tooz, "redbeat": _redbeat}
+    client = system.replace("-", "/").rpartition("/")[2]
+    return (_tenure if is_tenure(system) else others[client])(system, address, terms)

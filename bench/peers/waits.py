@@ -1,0 +1,78 @@
+"""How long a waiter waits for a lock: after its holder has released it, and after its holder was killed.
+
+    python -m bench.peers.waits SYSTEM ADDRESS release|kill SECONDS
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
+
+from bench.peers import install
+from bench.peers.locks import Locks, Terms, locks_of
+
+KILLED = Terms(lease_s=3, renewed=True)
+RELEASES_MIN = 3
+
+
+def entered_at(locks: Locks, name: str) -> float:
+    with locks(name):
+        return time.monotonic()
+
+
+def after_release(system: str, address: str, name: str, seconds: float) -> float:
+    holder, waiter = (locks_of(system, address, Terms()) for _ in range(2))
+    took, until = list[float](), time.monotonic() + seconds
+    with ThreadPoolExecutor(1) as thread:
+        while len(took) < RELEASES_MIN or time.monotonic() < until:
+            with holder(name):
+                entered = thread.submit(entered_at, waiter, name)
+                # At random, since some waiters poll.
+                time.sleep(random.uniform(0.1, 0.2))
+                released = time.monotonic()
+            took.append(entered.result() - released)
+    assert min(took) > 0, "two callers held the lock"
+    return median(took)
+
+
+def after_kill(system: str, address: str, name: str) -> float:
+    command = [sys.executable, "-m", "bench.peers.waits", system, address, "hold", name]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        locks, killed = locks_of(system, address, KILLED), list[float]()
+        assert holder.stdout.readline(), "the holder has ended"
+
+        def kill() -> None:
+            killed.append(time.monotonic())
+            holder.kill()
+
+        # At a random moment between two renewals.
+        threading.Timer(KILLED.lease_s / 3 * random.uniform(1, 2), kill).start()
+        entered = entered_at(locks, name)
+    assert killed, "two callers held the lock"
+    return entered - killed[0]
+
+
+def main(system: str, address: str, kind: str, last: str) -> None:
+    install.libraries()
+    if kind == "hold":
+        with locks_of(system, address, KILLED)(last):
+            os.write(1, b"held\n")
+            sys.stdin.read()
+    else:
+        name = os.urandom(6).hex()
+        took = after_kill(system, address, name) if kind == "kill" else after_release(system, address, name, float(last))
+        os.write(1, json.dumps({"per_s": 1 / took, "p50_us": took * 1e6}).encode())
+    # The clients' own threads and connections are of no interest any more.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
