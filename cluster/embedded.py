@@ -315,12 +315,12 @@ class LocalConnector:
 def local(*, node_id: str | None = None) -> Coordinator:
     """Return a coordinator without network and files, for tests and for programs that run as one process.
 
-    Leases work as in a raft group. Each call makes a separate one.
+    Leases work as in a raft group, and it may also revoke them. Each call makes a separate one.
     """
     io = IoThread("tenure-local", RealEnv)
     try:
         node = io.run(_start_local(io.env))
-        client = RaftBackend(LocalConnector(node), store="local", node_id=node_id, io=io, at_close=node.close)
+        client = RaftBackend(LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close)
         client.end_when_forgotten()
         return Coordinator(client)
     except BaseException:

@@ -73,7 +73,7 @@ def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path:
         assert database.execute("SELECT DISTINCT namespace FROM tenure_documents").fetchall() == [("shop",)]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.long), signal.SIGKILL])
 def test_nothing_is_left_of_a_demo_that_was_called_off(tmp_path: Path, scratch: dict[str, str], number: int) -> None:
     demo = start(["demo"], tmp_path, env=scratch)
     try:

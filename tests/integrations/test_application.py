@@ -176,6 +176,36 @@ def test_pause_after_failed_work_grows(caplog: pytest.LogCaptureFixture) -> None
     assert [line.rpartition("=")[2] for line in caplog.messages if "work_raised" in line] == ["0.01", "0.02", "0.04"]
 
 
+@pytest.mark.parametrize("kind", ["job", "scheduled", "leader"])
+def test_exit_in_an_async_function_does_not_end_the_event_loop(kind: str) -> None:
+    jobs, calls = Tenure("local"), []
+
+    async def work(*_: object) -> None:
+        calls.append(1)
+        raise SystemExit(1)
+
+    getattr(jobs, kind)("exits", **({} if kind == "leader" else {"every": 0.1}))(work)
+    during_lifespan(jobs, lambda: len(calls) >= 2)
+
+
+def test_second_lifespan_that_begins_at_the_same_time_leaves_the_first_alone() -> None:
+    jobs = Tenure("local")
+    job = jobs.job("a")(lambda run: None)
+
+    async def serve() -> bool:
+        async with jobs.lifespan():
+            await asyncio.to_thread(job.submit, "run")
+            await asyncio.to_thread(eventually, lambda: jobs.coordinator.jobs.run("a", "run").state == "done", 20.0)
+        return True
+
+    async def main() -> list[object]:
+        return list(await asyncio.gather(serve(), serve(), return_exceptions=True))
+
+    first, second = asyncio.run(main())
+    assert first is True
+    assert "runs already" in str(second)
+
+
 def generator(*_: object) -> Iterator[None]:
     yield
 
@@ -197,6 +227,7 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "twice": lambda jobs: (jobs.leader("a")(idle), jobs.job("a")(print)),
     "late": lambda jobs: during_lifespan(jobs, lambda: jobs.leader("a")(idle)),
     "two-lifespans": lambda jobs: during_lifespan(jobs, lambda: during_lifespan(jobs)),
+    "ignored-namespace": lambda jobs: during_lifespan(type(jobs)(tenure.local, namespace="shop")),
     "async-opener": lambda jobs: during_lifespan(type(jobs)(idle)),
 }
 

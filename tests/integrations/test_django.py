@@ -302,17 +302,19 @@ call_command("migrate", run_syncdb=True, verbosity=0)
 with transaction.atomic():
     Stock.objects.bulk_create(Stock(pk=pk, amount=0) for pk in (1, 2, 3))
     count.run("here")
+for stock in Stock.objects.filter(pk__lt=3).iterator(chunk_size=1):
+    count.run("iterating")
 import wsgi
 count.submit("worker")
 eventually(lambda: not list(coordinator.jobs.runs()), 20)
 """
 
 
-def test_job_runs_in_a_callers_transaction_and_in_a_worker(project: Path) -> None:
+def test_job_runs_on_a_callers_connection_and_in_a_worker(project: Path) -> None:
     (project / "shop" / "jobs.py").write_text(JOB)
     (project / "counting.py").write_text(COUNT)
     printed, complaint = start(project, "local", "counting").communicate(timeout=60)
-    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "worker") for pk in (1, 2, 3)], complaint
+    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], complaint
 
 
 def reader(project: Path, more: str = "") -> Servers:
@@ -344,6 +346,32 @@ def test_unit_tests_of_the_page_pass_and_leave_the_real_records_alone(project: P
     with reader(project) as servers:
         assert "Ran 4 tests" in servers.run("python manage.py test")
     assert not (project / "db.sqlite3-tenure").exists()
+
+
+def test_work_that_only_the_views_import_runs_in_web_workers(project: Path) -> None:
+    (project / "urls.py").write_text(FILES["jobs"] + "urlpatterns = []\n")
+    (project / "shop" / "jobs.py").unlink()
+    with reader(project, 'ROOT_URLCONF = "urls"') as servers:
+        servers.start("python -c 'import signal, wsgi; signal.pause()'")
+        servers.wait_for("prices refreshed")
+
+
+def test_nothing_starts_while_pytest_django_collects(project: Path) -> None:
+    """The plugin is loaded by then, but sets up the test environment only for the first test."""
+    (project / "pytest_django.py").touch()
+    with reader(project) as servers:
+        servers.run("""python -c 'import pytest_django, wsgi, shop.jobs; shop.jobs.reorder.submit("a")'""")
+    assert not (project / "db.sqlite3-tenure").exists()
+
+
+def test_releases_that_link_to_one_sqlite_file_share_their_records(tmp_path: Path) -> None:
+    from tenure.integrations.django._settings import url_of
+
+    urls = set()
+    for release in (tmp_path / "old.sqlite3", tmp_path / "new.sqlite3"):
+        release.symlink_to(tmp_path / "shared.sqlite3")
+        urls.add(url_of(SimpleNamespace(vendor="sqlite", settings_dict={"NAME": release}, is_in_memory_db=lambda: False)))
+    assert len(urls) == 1
 
 
 ON_POSTGRESQL = """

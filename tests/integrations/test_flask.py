@@ -59,6 +59,12 @@ def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -
         assert servers.leaders() == {server.pid}
 
 
+def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> None:
+    late = "import flask, tenure.integrations.flask as f\njobs = f.Tenure(flask.Flask('a'))\njobs.start()\njobs.job('late')(print)"
+    with Servers(tmp_path, {"late.py": late}, TENURE_CONNECT="local") as servers:
+        assert "would never run" in servers.run("python late.py", 1)
+
+
 def test_unit_tests_of_the_page_pass_without_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
     result = run_pytest(tmp_path, FILES)

@@ -56,6 +56,24 @@ def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> N
     lease.release()
 
 
+def test_other_sites_are_refused_although_the_host_application_allows_cors(url: str) -> None:
+    """With such a middleware, a browser lets another site send any header, and read the answer."""
+    order = {"name": "web/none", "token": 1, "force": True}
+    for site, status in (("cross-site", 403), ("same-site", 403), ("same-origin", 200)):
+        headers = {**ACTS, "Sec-Fetch-Site": site, "Sec-Fetch-Mode": "cors"}
+        assert httpx.post(f"{url}/api/revoke", json=order, headers=headers, auth=ADMIN).status_code == status
+        assert httpx.get(f"{url}/api/jobs", headers=headers, auth=ADMIN).status_code == status
+    assert httpx.get(url, headers={"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}, auth=VIEWER).status_code == 200
+
+
+def test_an_admin_revokes_on_local() -> None:
+    with tenure.connect("local", role="admin") as coordinator, serving(coordinator) as url:
+        lease = coordinator.acquire("web/local")
+        assert lease is not None
+        answer = httpx.post(f"{url}/api/revoke", json={"name": lease.name, "token": lease.token, "force": True}, headers=ACTS, auth=ADMIN)
+        assert answer.json().get("revoked") == 1, answer.text
+
+
 def test_an_admin_revokes_and_learns_when_the_name_is_free(url: str, admin: tenure.Coordinator) -> None:
     lease = admin.acquire("web/revoked", node_id="web-2", lease_time=30)
     assert lease is not None

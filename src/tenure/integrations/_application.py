@@ -20,6 +20,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.jobs.times import CatchUp
 from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.runtime.forks import PerProcess
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
@@ -58,6 +59,7 @@ class Application(ABC):
         self._schedules: list[Callable[[], Schedule | AsyncSchedule]] = []
         self._leaders: dict[str, Leader] = {}
         self._runs = False
+        self._in_use = PerProcess(threading.Lock)
 
     # What differs between the frameworks.
 
@@ -227,14 +229,18 @@ class Application(ABC):
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
         """Open the coordinator, and close it at the end. Its next use opens it again, as the next test needs it."""
-        if self._runs:
+        in_use = self._in_use.get()
+        if not in_use.acquire(blocking=False):
             raise UsageError("this application's work runs already", "start it in one place")
-        await awaitable(self._open)()
         try:
-            yield
+            await awaitable(self._open)()
+            try:
+                yield
+            finally:
+                await self.coordinator.aio.close()
+                self.coordinator._backends.reopen()
         finally:
-            await self.coordinator.aio.close()
-            self.coordinator._backends.reopen()
+            in_use.release()
 
     def _open(self) -> Coordinator:
         self.coordinator._backends.get()

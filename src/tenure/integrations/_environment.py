@@ -49,6 +49,8 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
     if not target:
         raise UsageError(f"{CONNECT.variable} is not set", "set it to your store's URL, to raft nodes, or to sqlite:///tenure.db for a try")
     if callable(target):
+        if settings.get("NAMESPACE"):
+            raise UsageError("a namespace cannot apply to a function that opens the coordinator", "give it to tenure.connect there")
         opened = target()
         if not isinstance(opened, Coordinator):
             if inspect.iscoroutine(opened):

@@ -62,8 +62,11 @@ class Leader:
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     async def _work_and_stay(self) -> None:
+        try:
+            await self._work()
+        except SystemExit as error:
+            raise _failure(error) from error
         # Otherwise work that returns would run in each process, one after the other.
-        await self._work()
         if self.lease is not None:
             await asyncio.Event().wait()
 
@@ -96,9 +99,13 @@ def on_a_thread(name: str, function: Callable[[threading.Event], object]) -> Cal
             await until_done(running)
         running.result()
         for error in errors:
-            # SystemExit would end the application's event loop.
             if isinstance(error, Exception):
                 raise error
-            raise RuntimeError(f"the function ended in {type(error).__name__}") from error
+            raise _failure(error) from error
 
     return work
+
+
+def _failure(error: BaseException) -> Exception:
+    """SystemExit would end the application's event loop."""
+    return RuntimeError(f"the function ended in {type(error).__name__}")

@@ -73,8 +73,8 @@ class ThreadedApplication(Application):
         return _Runner(self)
 
     def _start(self) -> None:
-        if self._names:
-            self._runners.get().start()
+        # Also without work, so that work which is declared too late is refused.
+        self._runners.get().start()
 
     def _stop(self) -> None:
         if (runner := self._runners.peek()) is not None:

@@ -519,10 +519,14 @@ class AsyncSchedule(ScheduleBase):
         return run.result()
 
     async def _call(self, due: datetime) -> None:
-        work = self.function(due)
-        if not inspect.isawaitable(work):
-            raise not_awaitable(self.function, work)
-        await work
+        try:
+            work = self.function(due)
+            if not inspect.isawaitable(work):
+                raise not_awaitable(self.function, work)
+            await work
+        except SystemExit as error:
+            # It would end the event loop, and with it all other work.
+            raise _failure(error) from error
 
 
 async def set_within(event: asyncio.Event, seconds: float) -> bool:

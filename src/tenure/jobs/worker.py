@@ -36,7 +36,7 @@ from tenure.jobs.tries import create_under, leases_of, log_state, ready_at, work
 log = logging.getLogger(__name__)
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
-# So many missed times are submitted before the work on them begins.
+# So many missed times are submitted at a time. The next ones wait until this process has worked on those.
 TIMES_AT_ONCE: Final = 20
 REGISTER_AGAIN_S: Final = 300.0
 TIMES_IN_DOUBT: Final = "the times from {} to {} may have run before a restore or a crash of the store: check, then retry or cancel"
@@ -121,6 +121,8 @@ class Worker(ABC):
         self._started_in: object = None
         self._counting = threading.Lock()
         self._busy = 0
+        # More times are due than were submitted.
+        self._behind = False
         self._next_sweep = -math.inf
         self._times: _Times | None = None
         if plan is not None:
@@ -239,7 +241,8 @@ class Worker(ABC):
                 await self._follow_times()
                 await self._finder.look()
                 self._hand_out()
-                soonest = min(self._finder.next_at - self._ledger.now(), self._times._nap_s() if self._times else math.inf)
+                to_next_time = math.inf if self._times is None or self._work_comes_first else self._times._nap_s()
+                soonest = min(self._finder.next_at - self._ledger.now(), to_next_time)
                 await self._nap(min(max(soonest, 0.005), job.poll / 2))
             except Exception as error:
                 self._complain(error)
@@ -249,10 +252,16 @@ class Worker(ABC):
         if not self._ledger.coordinator.closed:
             log.warning("job.retry name=%s error=%s", self.name, error, exc_info=None if isinstance(error, CoordinationError) else error)
 
+    @property
+    def _work_comes_first(self) -> bool:
+        """Submitting and working both need the job's name, so each could keep the other from it."""
+        return self._behind and self._busy > 0
+
     async def _follow_times(self) -> None:
         await self._register()
-        if (times := self._times) is None:
+        if (times := self._times) is None or self._work_comes_first:
             return
+        self._behind = False
         if times._nap_s() > 0:
             await times._look()
             if times._nap_s() > 0:
@@ -264,6 +273,7 @@ class Worker(ABC):
             await times._step()
             if times._nap_s() > 0 or self._job.stopping.is_set():
                 return
+        self._behind = True
 
     def _hand_out(self) -> None:
         most = 1 if self._job.shared else self._job.options.at_once
@@ -283,6 +293,8 @@ class Worker(ABC):
         finally:
             with self._counting:
                 self._busy -= 1
+            if self._behind and not self._finder.waiting:
+                self._wake()
 
     async def _work_on_next(self) -> bool:
         """Try one run. Returns whether it is worth trying another one now."""

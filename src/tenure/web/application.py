@@ -122,6 +122,8 @@ class _Application:
     def _for(self, least: Role) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
         def guard(answer: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
             async def guarded(request: Request) -> Response:
+                if _from_another_site(request):
+                    raise HTTPException(403, "another site may only link to this page")
                 role = self._role(request)
                 if role is None or (least == "admin" and role != "admin"):
                     raise HTTPException(401, "a password is needed", headers={"WWW-Authenticate": 'Basic realm="tenure"'})
@@ -262,6 +264,12 @@ class _Application:
         await self._coordinator.transfer_leadership(asked["to"] or None, timeout=TIMEOUT_S * 5)
         status = await self._snapshots.status(fresh=True)
         return _json({"leader": status and status.leader})
+
+
+def _from_another_site(request: Request) -> bool:
+    """An application that mounts the page may let other sites read its answers and send any header, by CORS."""
+    site, mode = request.headers.get("sec-fetch-site"), request.headers.get("sec-fetch-mode")
+    return site in ("cross-site", "same-site") and mode != "navigate"
 
 
 async def _body(request: Request, **fields: type) -> dict[str, Any]:

@@ -13,7 +13,9 @@ import argparse
 import asyncio
 import contextlib
 import functools
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
+from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from tenure.core.errors import CoordinationError, UsageError
@@ -39,6 +41,8 @@ __all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_j
 
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
+# How the names begin of tenure's threads, and of those of ``asyncio.to_thread``.
+_OUR_THREADS: Final = ("tenure", "asyncio")
 
 Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
@@ -55,11 +59,13 @@ class _Project(ThreadedApplication):
 
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
-        _close_old_connections()
+        # ``job.run`` works in its caller's thread, which may be reading from a cursor.
+        close = _close_old_connections if threading.current_thread().name.startswith(_OUR_THREADS) else lambda: None
+        close()
         try:
             yield
         finally:
-            _close_old_connections()
+            close()
 
     @contextlib.asynccontextmanager
     async def _around_async(self) -> AsyncIterator[None]:
@@ -138,6 +144,9 @@ def with_jobs(application: A) -> A:
         raise UsageError("tenure is not in INSTALLED_APPS, so it has imported no jobs.py", f'add "{__name__}"')
     if in_tests():
         return application
+    if urls := getattr(settings, "ROOT_URLCONF", None):
+        # Django would import the views at the first request, which is too late for the work that they declare.
+        import_module(urls)
     if not is_async(application):
         _project._start_in_each_worker()
         return application
@@ -148,7 +157,7 @@ def with_jobs(application: A) -> A:
         if scope["type"] == "lifespan":
             await _lifespan(application, scope, receive, send)
             return
-        if _project._names and not _project._runs and not in_tests():
+        if not _project._runs and not in_tests():
             # Daphne has no lifespan.
             await asyncio.to_thread(_project._start)
         await application(scope, receive, send)

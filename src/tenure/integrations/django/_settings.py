@@ -27,10 +27,11 @@ _OF_A_SESSION: Final = frozenset(
 
 
 def in_tests() -> bool:
-    """Whether Django's test runner or pytest-django has set this process up. Both call ``setup_test_environment``."""
+    """Whether Django's test runner or pytest-django runs this process."""
     # The outbox of ``mail`` would not do: a site with the backend ``locmem`` has one, too.
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return hasattr(state, "saved_data")
+    # pytest imports the tests before pytest-django calls ``setup_test_environment``.
+    return hasattr(state, "saved_data") or "pytest_django" in sys.modules
 
 
 def project_settings() -> dict[str, Any]:
@@ -49,7 +50,7 @@ def url_of(connection: Any) -> str:
         if in_tests() or connection.is_in_memory_db():
             return "local"
         # SQLite has one writer at a time. In the same file, each of the project's transactions would hold up renewals and ``submit``.
-        return f"sqlite:///{quote(os.path.abspath(name))}-tenure"
+        return f"sqlite:///{quote(os.path.realpath(name))}-tenure"
     if vendor not in ("postgresql", "mysql"):
         raise UsageError(f"tenure cannot use the project's database, which is {connection.display_name}", GIVE_URL)
     if in_tests() and not name.startswith(given["TEST"].get("NAME") or "test_"):
