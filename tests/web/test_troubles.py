@@ -77,6 +77,13 @@ def test_time_that_no_process_runs_for_is_overdue_unless_paused(tenure_fake: Fak
     assert (after(tenure_fake, 49), after(tenure_fake, 7)) == ("new", "overdue")
 
 
+@pytest.mark.parametrize("kind", ["job", "schedule"])
+def test_times_that_a_wrong_clock_has_used_up_need_a_person(tenure_fake: FakeCoordinator, kind: str) -> None:
+    without_loop(register(Store(tenure_fake), timed("job", kind, 5)))
+    tenure_fake.records.put("schedule:job", RunLog(now_ms(tenure_fake) + 3_600_000).encode())
+    assert (after(tenure_fake, 0), after(tenure_fake, 3600)) == ("failed", "new")
+
+
 def test_submitted_run_that_no_process_takes_is_overdue(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job")(lambda run: None)
     job.submit("a")

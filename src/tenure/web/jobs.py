@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, get_args
 from tenure.core.jobs.registry import About
 from tenure.core.jobs.runs import Item, Marker, RunRecord
 from tenure.core.jobs.schedules import RUNS_KEPT, ScheduledRun, ms_of, run_id
+from tenure.core.jobs.times import AHEAD_MS
 from tenure.web import words
 from tenure.web.reader import UNREADABLE, Found
 
@@ -143,7 +144,7 @@ def _job(found: Found, now: float) -> Job:
     if took := [run.took for run in done if run.took is not None]:
         job.usual, job.longest = statistics.median(took), max(took)
     job.usual_items = done[0].items if done else None
-    job.troubles = [*_failed(job, found), *_overdue(job, found, now), *_doubts(job, found), *_too_long(job, now)]
+    job.troubles = [*_failed(job, found), *_ahead(found, now), *_overdue(job, found, now), *_doubts(job, found), *_too_long(job, now)]
     return job
 
 
@@ -191,6 +192,13 @@ def _failed(job: Job, found: Found) -> Iterator[Trouble]:
         # An earlier release wrote down only the last error.
         run = replace(ended[0], error=ended[0].error or _clean(found.log.error)) if ended[0].state == "failed" else ended[0]
         yield Trouble("failed", ended[count - 1].began, count, run)
+
+
+def _ahead(found: Found, now: float) -> Iterator[Trouble]:
+    """Such a job is never overdue, although nobody runs it."""
+    if (last_ms := found.log.last_ms or 0) - now * 1000 > AHEAD_MS:
+        text = f"A process whose clock was ahead has run it for {run_id(last_ms)}. Nobody runs it before then. Set the clocks."
+        yield Trouble("failed", None, text=text)
 
 
 def _expected(about: About, found: Found) -> float | None:
