@@ -279,6 +279,7 @@ def test_setting_of_none_is_not_set(project: Path, tenure_group: NodeGroup) -> N
 
 
 JOB = """
+from django.db import connection
 from tenure.integrations.django import job
 from shop.models import Stock
 
@@ -287,6 +288,8 @@ def stocks(run, after):
 
 @job("count", each=stocks)
 def count(run, pk):
+    if run.id == "worker" and connection.connection is not None:
+        print("an old connection is open", flush=True)
     run.step("print", lambda key: print(run.id, Stock.objects.get(pk=pk).pk, flush=True))
 """
 COUNT = """

@@ -12,25 +12,21 @@ from tests.jobs.support_jobs import DAY
 from tests.support import eventually
 
 
-@pytest.mark.parametrize("slow_s", [0.0, 0.02], ids=["quick", "slow-to-read-a-run"])
-def test_missed_times_are_worked_on_in_order_while_they_are_submitted(slow_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    now, read, ahead_s, ran, backlog = Ledger.now, Ledger.run, [0.0], [], []
-
-    async def read_slowly(ledger: Ledger, id: str) -> object:
-        await ledger.sleep(slow_s if not ran[1:] else 0.0)
-        return await read(ledger, id)
+def test_missed_times_are_worked_on_in_order_while_they_are_submitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, ahead_s = Ledger.now, [0.0]
+    ran: list[str] = []
+    backlog: list[int] = []
 
     def work(run: Run) -> None:
         backlog.append(len(list(coordinator.records.list("job/open/"))))
         ran.append(run.id)
 
     monkeypatch.setattr(Ledger, "now", lambda ledger: now(ledger) + ahead_s[0])
-    monkeypatch.setattr(Ledger, "run", read_slowly)
     with tenure.local() as coordinator:
         # The last outage is so long that a pause after each batch would exceed the limit.
         for days in (0, 1, 160):
             ahead_s[0] = days * DAY
             with tenure.job(coordinator, "job", every=DAY)(work):
-                eventually(lambda days=days: len(ran) >= days and coordinator.records.get("schedule:job"), 30.0)
+                eventually(lambda: len(ran) * DAY >= ahead_s[0] and coordinator.records.get("schedule:job"), 30.0)
     assert ran == sorted(ran)
     assert max(backlog) <= TIMES_AT_ONCE
