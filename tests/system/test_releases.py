@@ -174,6 +174,10 @@ def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> N
         for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
             clients.add(label, environ)
         clients.go_on()
+        # The page revokes by token, which these nodes do not know. They must refuse that, and end no lease.
+        with pytest.raises(tenure.CoordinationError) as refusal:
+            coordinator.revoke("held/old-1", token=1)
+        assert refusal.value.applied == "no"
         for node, module in zip(group.nodes, modules, strict=True):
             node.stop()
             clients.go_on()
