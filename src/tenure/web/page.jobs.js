@@ -201,7 +201,9 @@ function jobsVerdict({ counts, statuses, age, at }) {
 
 function nextRun(job) {
   const queued = (job.counts.ready || 0) + (job.counts.waiting || 0);
-  const first = job.requested ? "requested" : job.paused ? "paused" : relative(job.next_run);
+  // The history lags by some seconds, so a time that has passed need not be late.
+  const due = given(job.next_run) && job.next_run < app.now && looks(job.status)[1] !== "bad";
+  const first = job.requested ? "requested" : job.paused ? "paused" : due ? "due" : relative(job.next_run);
   return [h("span", first), queued > 0 && h("small", `${number(queued)} queued`), job.below > 0 && h("small", `paused below v${job.below}`)];
 }
 
