@@ -30,8 +30,12 @@ def test_an_empty_table_is_its_head() -> None:
 
 
 def test_nothing_reaches_the_terminal_that_it_would_act_on() -> None:
-    assert printable("a\x1b[2Jb\n") == "a?[2Jb?"
+    assert printable("a\x1b[2Jb\r") == "a?[2Jb?"
     assert "\x1b" not in table(("x",), [("\x1b[31m",)])
+
+
+def test_an_error_of_several_lines_reads_as_one_line() -> None:
+    assert table(("error",), [("500 for /charge/7\nSee the manual",)]) == "error\n500 for /charge/7 See the manual\n"
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def _cell(value: object) -> str:
 
 def printable(text: str) -> str:
     """Replace control characters. Node ids and metadata come from others, and a terminal would obey them."""
-    return "".join(character if character.isprintable() else "?" for character in text)
+    return "".join(character if character.isprintable() else "?" for character in text.replace("\n", " "))
 
 
 def duration(seconds: float | None) -> str:
