@@ -118,3 +118,7 @@ def test_bad_doors_are_refused_at_once() -> None:
     for opening in openings:
         with pytest.raises(tenure.UsageError):
             opening()
+
+
+def test_reason_of_a_driver_that_ends_with_a_full_stop_gets_no_second_one() -> None:
+    assert str(tenure.Unavailable("Connection refused.", "try again")) == "Connection refused. try again"

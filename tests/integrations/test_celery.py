@@ -136,6 +136,7 @@ def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_n
 def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -> None:
     for _ in range(3):
         beats.start()
+    eventually(lambda: all("celery.candidate name=celery-beat" in beat.printed() for beat in beats.running), 30.0, "no beat waits silently")
     for _ in range(2):
         seen = len(beats.sent())
         eventually(lambda seen=seen: len(beats.sent()) >= seen + 4, 30.0, "tasks are sent")  # type: ignore[misc]

@@ -63,7 +63,7 @@ class CoordinationError(Exception):
             self.applied = applied
         if retryable is not None:
             self.retryable = retryable
-        super().__init__(f"{detail}. {hint}" if hint else detail)
+        super().__init__(f"{detail.removesuffix('.')}. {hint}" if hint else detail)
 
     def __reduce__(self) -> tuple[object, ...]:
         return (type(self), (self.detail, self.hint), self.__dict__)

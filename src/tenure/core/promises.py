@@ -65,7 +65,9 @@ class Promises:
             f"A loss of data is noticed. Nothing is granted for {self.grace:g} s after it, and an outage of that length ends all leases."
             if self.grace
             else "A loss of data, such as a restore, is not waited out. Stop all holders before you restore.",
-            "Records are durable." if self.records == "durable" else "Records may go back, so a finished job may run again.",
+            "Records are durable."
+            if self.records == "durable"
+            else "Records may go back, so a finished job may run again. A step without key_lasts needs accept_lost_writes.",
             "The store wakes waiting callers." if self.wakes == "push" else "Waiting callers poll, at least once a second.",
             "Two holders are possible if the store's clock and a client's clock jump together.",
             "Tokens and events are ordered for each name, and not between names.",

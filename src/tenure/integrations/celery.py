@@ -124,6 +124,7 @@ class Scheduler(beat.Scheduler):
         self._reach_broker()
         # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
         _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
+        log.info("celery.candidate name=%s hint=this beat sends nothing until it leads", self._name)
         latch.start(self._name)
         self._latch = latch
         return latch
