@@ -60,6 +60,15 @@ def test_run_is_failed_while_it_waits_after_an_error_and_remembers_its_tries(ten
     assert run.steps == [{"name": "first", "done": True}]
 
 
+def test_loop_is_not_drawn_as_done_while_one_of_its_items_fails(tenure_fake: FakeCoordinator) -> None:
+    options = tenure.JobOptions(tries=1)
+    job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], options=options)(lambda run, item: 1 / (item - 1))
+    assert job.run("a").state == "done"
+    assert [(run["id"], run["state"]) for run in details(look(tenure_fake)[0], None)["recent"]] == [("a:1", "failed")]
+    tenure_fake.jobs.cancel("job", "a:1")
+    assert [(run["id"], run["state"]) for run in details(look(tenure_fake)[0], None)["recent"]] == [("a", "done")]
+
+
 def test_try_whose_process_died_is_remembered(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(tenure.job(tenure_fake, "job")(lambda run: None), Crash("end")) as driver:
         driver.run("a")

@@ -30,7 +30,7 @@ GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
     ),
     "job_recent_failures_ratio": (
         "The part of the newest runs that failed.",
-        lambda job: [("", sum(run.state in FAILURES for run in job.recent) / len(job.recent))] if len(job.recent) >= RATIO_RUNS else [],
+        lambda job: [("", sum(run.state in FAILURES for run in job.outcomes) / len(job.recent))] if len(job.recent) >= RATIO_RUNS else [],
     ),
     "job_runs": (
         "Open runs of a job.",
@@ -41,7 +41,7 @@ GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
     "job_oldest_run_timestamp_seconds": ("When the oldest open run came.", lambda job: [("", run.created) for run in job.open[:1]]),
     "job_last_success_timestamp_seconds": (
         "When a run last went well.",
-        lambda job: [("", max((run.ended or 0 for run in job.recent if run.state in ("done", "sent")), default=None))],
+        lambda job: [("", max((run.ended or 0 for run in job.outcomes if run.state in ("done", "sent")), default=None))],
     ),
     "job_last_duration_seconds": (
         "How long the last good run took.",
@@ -51,7 +51,7 @@ GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
 
 
 def _row(job: Job) -> dict[str, Any]:
-    recent = [{"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id} for run in job.recent]
+    recent = [{"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id} for run in job.outcomes]
     more = {"status": job.status, "counts": job.counts, "running": job.running[:1], "recent": recent}
     return {**{name: getattr(job, name) for name in _OF_A_JOB}, **more}
 

@@ -105,6 +105,13 @@ class Job:
         return sorted((run for run in self.open or self.recent if run.state == "running"), key=lambda run: -(run.running_for or 0))
 
     @property
+    def outcomes(self) -> list[Run]:
+        """``recent``, but an item that a finished loop has left open stands for that loop. A failed item counts most."""
+        items = sorted((run for run in self.open if run.parent), key=lambda run: (run.state in FAILURES, run.state == "in_doubt"))
+        left = {run.parent: run for run in items}
+        return [left.get(run.id, run) if run.state == "done" else run for run in self.recent]
+
+    @property
     def status(self) -> str:
         if self.troubles:
             return self.troubles[0].kind
