@@ -65,10 +65,10 @@ def menu(app: Sphinx, page: str, source: list[str]) -> None:
     if page != root_doc:
         return
     source[0] += "\n```{toctree}\n:hidden:\n\ndocs/README\n```\n"
-    for part in (ROOT / "docs" / "README.md").read_text().split("\n## ")[1:]:
+    for part in re.split(r"\n###? ", (ROOT / "docs" / "README.md").read_text())[1:]:
         title, _, text = part.partition("\n")
-        pages = dict.fromkeys(normpath(f"docs/{link}") for link in re.findall(r"\]\(([\w./-]+)\.md\)", text))
-        source[0] += "\n```{toctree}\n:hidden:\n:caption: " + "\n".join([title, "", *pages]) + "\n```\n"
+        if pages := dict.fromkeys(normpath(f"docs/{link}") for link in re.findall(r"\]\(([\w./-]+)\.md\)", text)):
+            source[0] += "\n```{toctree}\n:hidden:\n:caption: " + "\n".join([title, "", *pages]) + "\n```\n"
 
 
 @cache
