@@ -58,7 +58,9 @@ def test_laptop_bills_through_a_kill_and_shows_it(reader: Reader) -> None:
     eventually(answers, 30.0, "the page answers")
 
 
-def test_its_own_test_passes(reader: Reader) -> None:
+@pytest.mark.parametrize("program", ["billing", "machines"])
+def test_its_own_test_passes(reader: Reader, program: str) -> None:
+    reader.save("billing.py", EXAMPLES[program])
     reader.save("test_billing.py", EXAMPLES["test_billing"])
     assert "1 passed" in reader.run(typed("docs/tutorial.md", "pytest"))
 
