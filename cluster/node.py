@@ -89,7 +89,7 @@ class NodeConfig:
             raise UsageError(f"{shown}: port 0 cannot be advertised to others", "choose a port")
         if shown.host in ANY_HOSTS:
             text = f"{shown} means every address of this machine, and nobody can dial that"
-            raise UsageError(text, "give the address under which the others reach this node (--advertise host:port)")
+            raise UsageError(text, "give the address under which the others reach this node (advertise= or --advertise)")
         if self.durability not in DURABILITIES:
             raise UsageError(f"durability {self.durability!r} is not known", "choose fsync or process")
         if self.ephemeral and self.data_dir is not None:

@@ -15,7 +15,7 @@ ASK_AGAIN = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
-_REFUSED_HINT = "check the secret and the addresses, and that both sides run compatible releases"
+_REFUSED_HINT = "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
 # Hints for limits of the raft leader that need another remedy than asking for less at once.
 _REACHED_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": "use fewer lease times with auto_extend: each has a session of its own, until it runs out",
@@ -129,7 +129,7 @@ def unanswered(
         return _answered(Unavailable(text, f"it did not happen; {hint}"))
     return Unavailable(
         f"{about}: no raft leader with a majority answered within {timeout_s:g} s{why}",
-        "it did not happen; check that a majority of the nodes runs and can be reached",
+        "it did not happen; check that a majority of the nodes runs and can be reached (at the very first start, all of them)",
     )
 
 

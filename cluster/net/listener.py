@@ -21,7 +21,7 @@ _HINTS: Final = {
     errno.EADDRINUSE: ("the port is in use", "another node or an old process has it; end it, or choose another --listen"),
     errno.EADDRNOTAVAIL: (
         "it is not an address of this machine",
-        "listen on one that is, and give the others' way to it in --advertise",
+        "listen on one that is, and give the others' way to it in advertise= or --advertise",
     ),
     errno.EACCES: ("permission denied", "choose a port above 1023, or a directory that this user may write to"),
     errno.ENOENT: ("the directory does not exist", "create it, or choose another path"),

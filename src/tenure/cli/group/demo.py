@@ -154,7 +154,10 @@ class DemoStory:
 
     def _kill_raft_leader(self) -> None:
         stage = self._stage
+        before = self._until(self._raft_leader, "no raft leader was elected")
         label = self._until(self._raft_leader_that_does_not_bill, "the raft leadership did not move")
+        if label != before:
+            self._report.note(f"The demo moves the raft leadership to {label}, so that its first kill spares the job.")
         killed_at = boot_clock()
         process = stage.workers.pop(label)
         process.kill()
