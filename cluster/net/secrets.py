@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from tenure.cluster.platform.files import read_file
 from tenure.core.errors import UsageError
 
 ROLES: Final = ("peer", "client", "admin")
@@ -81,6 +82,15 @@ class Secrets:
 NO_SECRETS: Final = Secrets({})
 Secret = bytes | str | Mapping[str, bytes | str] | Secrets | None
 """What applications pass: nothing, one secret for all roles, or one for each role that they name."""
+
+
+def read_secrets(path: str) -> Secrets:
+    """Read a secrets file. No error message shows what it holds."""
+    try:
+        data = read_file(path, SECRETS_FILE_MAX_BYTES + 1)
+    except OSError as error:
+        raise UsageError(f"secret file {path!r}: {error.strerror}", "name a file that this user may read") from None
+    return parse_secrets(data, f"secret file {path!r}")
 
 
 def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Secrets:

@@ -138,6 +138,12 @@ def sync_directory(path: str) -> None:
         os.close(fd)
 
 
+def read_file(path: str, limit: int) -> bytes:
+    """Return at most the first ``limit`` bytes of a file."""
+    with open(path, "rb") as file:
+        return file.read(limit)
+
+
 def write_file(path: str, data: bytes) -> None:
     """Write a whole file, or none: it gets its name when it is synced. Only its owner may read it. Raises OSError."""
     beside = f"{path}.{os.getpid()}.new"

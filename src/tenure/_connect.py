@@ -53,6 +53,7 @@ def connect(
     Args:
         target: the URL of a store, ``"local"`` for ``tenure.local()``, or raft nodes: ``"host:port,host:port"``, ``"unix:/path"``, or a
             sequence of such. Name all nodes: a client that knows only one loses its leases if that one fails. None: ``TENURE_CONNECT``.
+            For raft nodes, ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and ``_CA`` then stand in for ``secret`` and ``tls``.
         namespace: keeps applications apart that share a store. None: the URL's parameter ``namespace``, or ``"default"``.
         secret: the raft group's secret, or a mapping from roles to secrets, of which the client uses that of ``role``. None: no secret.
         tls: for raft nodes: this client's certificate, its key, and the authority that signed all certificates. None: no TLS.
@@ -70,6 +71,7 @@ def connect(
         AuthenticationError: the store, or every node, refused this client.
         ProtocolError: something answered at every address, but no node of this version.
     """
+    by_environment = target is None
     if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
         raise UsageError("TENURE_CONNECT is not set", "set it, or give connect the addresses of the nodes or the URL of a store")
     if isinstance(target, str) and lookup.is_url(target):
@@ -87,7 +89,25 @@ def connect(
         raise UsageError("namespace is for stores", "on a raft group, use for_tenant or a prefix for your names")
     from tenure.cluster.client.connect import connect as connect_to_nodes
 
+    if by_environment:
+        secret, tls = _credentials(secret, tls)
     return connect_to_nodes(target, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
+
+
+def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
+    """Return the secret and the files of TLS. What is None comes from the variables that the command line reads, too."""
+    from tenure.cluster.net.secrets import read_secrets
+    from tenure.cluster.net.tls import Tls
+
+    if secret is None and (path := os.environ.get("TENURE_SECRET_FILE")):
+        secret = read_secrets(path)
+    files = {name: os.environ.get(name, "") for name in ("TENURE_TLS_CERT", "TENURE_TLS_KEY", "TENURE_TLS_CA")}
+    if tls is None and any(files.values()):
+        for name, file in files.items():
+            if not file:
+                raise UsageError(f"{name} is not set", f"TLS needs all of {', '.join(files)}")
+        tls = Tls(*files.values())
+    return secret, tls
 
 
 def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from tenure._connect import awaitable
 from tenure.cluster.embedded import join as join
 from tenure.cluster.embedded import local as local
-from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES as SECRETS_FILE_MAX_BYTES
 from tenure.cluster.net.secrets import Secrets as Secrets
-from tenure.cluster.net.secrets import parse_secrets as parse_secrets
+from tenure.cluster.net.secrets import read_secrets as read_secrets
 from tenure.cluster.net.tls import Tls as Tls
 from tenure.cluster.shared_node import join_or_connect
 from tenure.core.coordinator import AsyncCoordinator

@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 
+from tenure import connect
 from tenure.cluster.net.tls import Tls
+from tenure.errors import AuthenticationError, UsageError
 from tests.certificates import HOST, Authority, options
 from tests.cli.support_cli import is_one_line, tenure
 from tests.support_cluster import NodeGroup
@@ -106,7 +108,7 @@ def test_no_secret_and_no_key_is_in_any_log_or_error(place: Place) -> None:
         assert "Traceback" not in text
 
 
-def test_the_environment_says_the_same(place: Place) -> None:
+def test_the_environment_says_the_same(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
         "TENURE_CONNECT": place.group.endpoints,
         "TENURE_SECRET_FILE": place.user,
@@ -116,3 +118,14 @@ def test_the_environment_says_the_same(place: Place) -> None:
     }
     result = tenure(["status"], place.directory, env=variables)
     assert result.returncode == 0, result.stderr
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with connect(timeout=30) as coordinator:
+        assert coordinator.status().has_quorum
+    with pytest.raises(AuthenticationError, match="different secrets"):
+        connect(secret="an argument counts first", timeout=30)
+    with pytest.raises(AuthenticationError, match=r"requires a secret.*secret= or --secret-file"):
+        connect(place.group.endpoints, tls=place.client, timeout=30)
+    monkeypatch.delenv("TENURE_TLS_KEY")
+    with pytest.raises(UsageError, match="TENURE_TLS_KEY is not set"):
+        connect()

@@ -194,15 +194,10 @@ def name_list(text: str) -> tuple[str, ...]:
 
 
 def read_secrets(path: str) -> Secrets:
-    """Read a secrets file. No error message shows what it holds."""
-    from tenure._connect_raft import SECRETS_FILE_MAX_BYTES, parse_secrets
+    """Read a secrets file. Only now is the raft code loaded."""
+    from tenure import _connect_raft
 
-    try:
-        with open(path, "rb") as file:
-            data = file.read(SECRETS_FILE_MAX_BYTES + 1)
-    except OSError as error:
-        raise UsageError(f"secret file {path!r}: {error.strerror}", "name a file that this user may read") from None
-    return parse_secrets(data, f"secret file {path!r}")
+    return _connect_raft.read_secrets(path)
 
 
 # Options that several commands have.
