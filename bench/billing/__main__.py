@@ -101,8 +101,8 @@ def draw(director: Director, charged: int, end: str = "") -> None:
     sys.stderr.write(f"\r[{bar:<{BAR}}] {charged} charged, {director.happened['kills']} of {options.kills} kills{end}")
 
 
-def direct(director: Director) -> list[RunState] | None:
-    """Returns the runs in doubt, when all others are done. None: the work has come to a halt."""
+def direct(director: Director) -> tuple[list[RunState], bool]:
+    """Returns the runs in doubt, and whether all others are done. If not, the work has come to a halt."""
     charged, moved_at, next_look = 0, time.monotonic(), 0.0
     while (now := time.monotonic()) < moved_at + director.options.patience:
         director.step()
@@ -113,13 +113,14 @@ def direct(director: Director) -> list[RunState] | None:
                 draw(director, charged)
             elif (doubts := director.doubts()) is not None:
                 draw(director, charged, "\n")
-                return doubts
+                return doubts, True
         time.sleep(0.01)
     say(f"\nnobody was charged for {director.options.patience} s", sys.stderr)
-    for run in director.coordinator.jobs.runs() if director.coordinator else ():
+    left = list(director.coordinator.jobs.runs("billing")) if director.coordinator else []
+    for run in left:
         if run.state != "in_doubt":
             say(str(run), sys.stderr)
-    return None
+    return [run for run in left if run.state == "in_doubt"], False
 
 
 def percentiles(seconds: list[float]) -> str:
@@ -203,9 +204,9 @@ def main() -> int:
         stack.callback(service.shutdown)
         began = time.monotonic()
         with closing(Director(options, service, database, group, directory / "workers.log")) as director:
-            doubts = direct(director)
-        kept = judge(director, doubts or [], time.monotonic() - began)
-        return 0 if kept and doubts is not None else 1
+            doubts, ended = direct(director)
+        kept = judge(director, doubts, time.monotonic() - began)
+        return 0 if kept and ended else 1
 
 
 if __name__ == "__main__":

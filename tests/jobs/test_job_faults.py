@@ -290,6 +290,19 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
+def test_rollback_also_hands_back_an_item_that_was_being_set_aside(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def each(run: Run, after: int | None) -> list[int]:
+        return [] if after else [1]
+
+    before_write(monkeypatch, lambda key, _: key == "job/open/job/a:1", lambda: kill(""))
+    crash(tenure.job(coordinator, "job", each=each, version=2)(lambda run, item: 1 / 0))
+    coordinator.jobs.retry("job", "a", version=1)
+    tenure.job(coordinator, "job", each=each)(lambda run, item: None).run("a")
+    assert (only(coordinator).id, only(coordinator).version) == ("a:1", 1)
+
+
 @pytest.mark.shows("K10")
 def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: tenure.Coordinator) -> None:
     old, new = stepping(coordinator, str), stepping(coordinator, str, version=2)

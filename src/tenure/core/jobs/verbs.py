@@ -135,6 +135,8 @@ class AsyncJobs:
                 raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this try has ended")
             run = await _existing(ledger, id)
             run.state, run.tries, run.wake, run.version = "ready", 0, None, wanted or run.version
+            if run.aside is not None:
+                run.aside.version = wanted or run.aside.version
             for step in run.steps.values():
                 step.unfit = False
             await ledger.write(ledger.key("open", id), run, lease)
