@@ -293,10 +293,8 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
 def test_rollback_also_hands_back_an_item_that_was_being_set_aside(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def each(run: Run, after: int | None) -> list[int]:
-        return [] if after else [1]
-
-    before_write(monkeypatch, lambda key, _: key == "job/open/job/a:1", lambda: kill(""))
+    each = pages([1])
+    before_write(monkeypatch, lambda key, _: key == "job/open/job/a:1", kill)
     crash(tenure.job(coordinator, "job", each=each, version=2)(lambda run, item: 1 / 0))
     coordinator.jobs.retry("job", "a", version=1)
     tenure.job(coordinator, "job", each=each)(lambda run, item: None).run("a")
