@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from setuptools.config.pyprojecttoml import read_configuration
 
 from tests.docs.support_terminals import needs
 from tests.house import ROOT, files, read
@@ -36,7 +35,7 @@ def prepare(directory: Path, tag: str, heading: str) -> subprocess.CompletedProc
 
 def test_release_gets_its_addresses(tmp_path: Path) -> None:
     assert prepare(tmp_path, f"v{VERSION}", "2027-01-04").returncode == 0
-    assert read_configuration(tmp_path / "pyproject.toml", expand=False)["project"]["urls"]["Source"] == HOME
+    assert f'\n[project.urls]\nSource = "{HOME}"\n' in (tmp_path / "pyproject.toml").read_text()
     readme = (tmp_path / "README.md").read_text()
     assert f"]({HOME}/raw/v{VERSION}/docs/images/demo.svg)" in readme
     assert f"]({HOME}/blob/v{VERSION}/CHANGELOG.md)" in readme

@@ -258,7 +258,7 @@ class Process:
 
     def _revocation(self, name: str) -> Task[int]:
         revocation = self.documents.new_id()
-        return Task(self.loop, "revoke", lambda _: self.rules.revoke(name, None, self.world.force, revocation), 1.0)
+        return Task(self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, self.world.force, revocation), 1.0)
 
     def program(self) -> Program:
         draw, history, sweeps = self.random, self.world.history, self.world.fault == "sweep"

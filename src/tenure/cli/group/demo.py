@@ -56,13 +56,14 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
+    stage = DemoStage(args.customers, args.customers * 2 // 3, args.connect, args.web)
     if args.web:
         import tenure.web.server  # noqa: F401 - it names a missing extra before anything starts
     signal.signal(signal.SIGTERM, _stop)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         # A terminal that is closed must not leave the namespace in the reader's store.
         signal.signal(signal.SIGHUP, _stop)
-    with closing(DemoStage(args.customers, args.customers * 2 // 3, args.connect, args.web)) as stage:
+    with closing(stage):
         stage.open()
         story = DemoStory(stage, DemoReporter(quiet=args.json))
         try:
