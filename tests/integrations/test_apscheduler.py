@@ -272,6 +272,31 @@ def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
             scheduler.shutdown()
 
 
+def test_name_is_kept_for_a_job_that_runs_before_its_executor_has_counted_it() -> None:
+    from apscheduler.executors.debug import DebugExecutor
+
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    began, may_end = threading.Event(), threading.Event()
+
+    def slow() -> None:
+        began.set()
+        may_end.wait(20)
+
+    with tenure.local() as coordinator:
+        # Every executor counts a job after it has started it. This one does so only when the job has ended.
+        scheduler = BackgroundScheduler(coordinator=coordinator, executors={"default": DebugExecutor()})
+        scheduler.add_job(slow, id="slow")
+        scheduler.start()
+        try:
+            assert began.wait(10)
+            scheduler.pause()
+            assert coordinator.acquire("apscheduler", wait_time=0.5) is None
+        finally:
+            may_end.set()
+            scheduler.shutdown()
+
+
 @pytest.mark.shows("J15", "J16")
 @pytest.mark.parametrize("trouble", ["store", "pause"])
 @pytest.mark.parametrize("kind", ["BackgroundScheduler", "AsyncIOScheduler"])

@@ -95,6 +95,7 @@ class _LeaderMixin(BaseScheduler):
         self._latch: LeaderLatch | None = None
         self._latch_lock = threading.RLock()
         self._closing: LeaderLatch | None = None
+        self._in_round = False
         # APScheduler alone would have handed out at once what became due after this time.
         self._on_time_since = 0.0
         self._stepped_down = self._complained = self._swept = -math.inf
@@ -210,7 +211,8 @@ class _LeaderMixin(BaseScheduler):
             self._closing.close()
 
     def _busy(self) -> bool:
-        return any(any(executor._instances.copy().values()) for executor in self._executors.copy().values())
+        # An executor counts a job only after it has started it.
+        return self._in_round or any(any(executor._instances.copy().values()) for executor in self._executors.copy().values())
 
     def _wake(self, cause: object) -> None:
         # An asyncio scheduler that has just stopped has no loop, or a closed one.
@@ -243,9 +245,12 @@ class _LeaderMixin(BaseScheduler):
         began, view = _now(), _Round(self, lease, claim)
         wait: float | None = None
         try:
+            self._in_round = True
             wait = BaseScheduler._process_jobs(view)
         except Exception as error:
             view.failure = error
+        finally:
+            self._in_round = False
         if view.postponed is not None:
             log.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
         elif view.failure is None:
