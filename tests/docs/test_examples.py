@@ -24,14 +24,18 @@ def test_every_example_is_run_here() -> None:
     assert {"electors", "fencing", "security"} <= elsewhere
 
 
-def test_job_bills_everybody_through_a_kill(tenure_group: NodeGroup, tenure_coordinator: tenure.Coordinator, tmp_path: Path) -> None:
+def test_job_bills_everybody_through_a_kill(tmp_path: Path) -> None:
     assert len([line for line in EXAMPLES["billing"].splitlines() if line]) <= 10
-    with Reader(tmp_path, TENURE_CONNECT=tenure_group.endpoints) as reader:
+    with (
+        NodeGroup(tmp_path, 1) as group,
+        tenure.connect(group.endpoints) as coordinator,
+        Reader(tmp_path, TENURE_CONNECT=group.endpoints) as reader,
+    ):
         reader.save("shop.py", SHOP)
         reader.save("billing.py", EXAMPLES["billing"])
         first = reader.start("DIES=1 python billing.py")
-        eventually(lambda: "billing" in tenure_coordinator.jobs.names(), 30.0, "the job is registered")
-        tenure_coordinator.jobs.run_now("billing")
+        eventually(lambda: "billing" in coordinator.jobs.names(), 30.0, "the job is registered")
+        coordinator.jobs.run_now("billing")
         assert first.process.wait(60) != 0
         reader.start("python billing.py")
         charges = tmp_path / "charges"

@@ -53,5 +53,5 @@ def test_an_embedded_leader_whose_process_cannot_breathe(tmp_path: Path, caplog:
         for node in there:
             node.kill()
     said = [record.message for record in caplog.records if record.message.startswith("raft.stood_still")]
-    assert said
-    assert f"node={here.address}" in said[0]
+    # Nodes of other tests may live in this process, and stand still with it.
+    assert any(f"node={here.address}" in message for message in said), said
