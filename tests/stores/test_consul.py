@@ -78,3 +78,12 @@ def test_variables_of_consul_name_the_server_and_the_token(server: Consul, monke
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", server.url.rpartition("=")[2])
     with tenure.connect("consul://") as coordinator:
         take_and_release(coordinator)
+
+
+def test_token_that_has_worked_and_is_unknown_now_is_an_outage(server: Consul) -> None:
+    """A server that has just started answers so, until it has read its log."""
+    token = server.ask("acl/token", {"Policies": [{"Name": "tenure"}]})
+    with TestConsul().opened(f"{server.url.rpartition('=')[0]}={token['SecretID']}") as store:
+        http("DELETE", f"https://127.0.0.1:{server.port}/v1/acl/token/{token['AccessorID']}", None, server.authority, "Bearer admin")
+        with pytest.raises(tenure.Unavailable, match="ACL not found"):
+            store.read("n/a", 10.0)

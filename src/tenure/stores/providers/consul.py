@@ -9,7 +9,7 @@ import os
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from tenure.core.errors import AuthenticationError, UsageError
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.providers._urls import parts
@@ -46,6 +46,7 @@ class ConsulStore(Store):
         self._query = urlencode({"consistent": "", "dc": found.options.get("dc", "")})
         self._root = f"{found.path or 'tenure'}/"
         self._prefix = f"{self._root}{namespace}~"
+        self._token_has_worked = False
 
     def open(self, timeout: float) -> Promises:
         # Some versions answer a forbidden read as if the key were absent. A write that cannot succeed shows the permissions.
@@ -61,12 +62,15 @@ class ConsulStore(Store):
 
     def _ask(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:
         reply = self._servers.ask(method, f"/v1/{path}{self._query}", body, self._headers, timeout)
+        if reply.status == 403 and self._token_has_worked and "ACL not found" in str(reply):
+            raise Unavailable(f"{reply}: the server has just started, or the token was deleted")
         if reply.status == 403 or (reply.status == 409 and "Permission denied" in str(reply)):
             raise AuthenticationError(
                 str(reply), f"give ?token= or CONSUL_HTTP_TOKEN a token with this policy:\n{self.setup()}"
             )
         if reply.status not in (200, also):
             raise OSError(str(reply))
+        self._token_has_worked = True
         return reply
 
     def _get(self, key: str, flags: str, timeout: float) -> tuple[list[Any], float]:
