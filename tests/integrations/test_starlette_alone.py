@@ -16,7 +16,7 @@ from starlette.applications import Starlette  # noqa: E402
 from starlette.responses import JSONResponse  # noqa: E402
 from starlette.routing import Mount, Route, Router  # noqa: E402
 
-from tenure.integrations.starlette import Tenure  # noqa: E402
+from tenure.integrations.starlette import Tenure  # noqa: E402 - after the check for Starlette
 
 # FastAPI deprecates ``on_event``, and applications still use it.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -161,13 +161,13 @@ def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenu
 def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
     job = tenure.job(tenure_local, "job", options=replace(QUICK, tries=40))(lambda run: [""].index(text))
     assert [job.run("a").state for _ in range(40)][-1] == "failed"
-    assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]
+    assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]  # the run is open
 
 
 def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(coordinator: tenure.Coordinator) -> None:
     job = stepping(coordinator, lambda key: 1 / 0, key_lasts=math.inf)
     assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
-    stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]
+    stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]  # the run is open
     assert len(stored.pop("failures")) == 10
     assert len(json.dumps(stored)) < 900
     coordinator.jobs.resolve("job", "a", done=True)

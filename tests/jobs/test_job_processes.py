@@ -87,7 +87,7 @@ def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_los
         holder = workers.holder(operator)
         holder.send_signal(number)
         if number == signal.SIGSTOP:
-            eventually(lambda holder=holder: _has_lost(operator, name, holder.pid), 30)  # type: ignore[misc]
+            eventually(lambda holder=holder: _has_lost(operator, name, holder.pid), 30)  # type: ignore[misc]  # a lambda's default
             holder.send_signal(signal.SIGCONT)
     workers.add("zz")
     eventually(lambda: set(states(operator, name).values()) <= {"in_doubt"}, 60)
