@@ -18,14 +18,21 @@ def main(repository: str, ref: str) -> None:
     if ref.startswith("refs/tags/"):
         if name != f"v{version}":
             sys.exit(f"the tag is {name}, but pyproject.toml has the version {version}. Make them agree")
-        if not re.search(rf"^## {re.escape(version)} \(\d{{4}}-\d\d-\d\d\)$", Path("CHANGELOG.md").read_text(), re.MULTILINE):
+        if not re.search(
+            rf"^## {re.escape(version)} \(\d{{4}}-\d\d-\d\d\)$", Path("CHANGELOG.md").read_text(), re.MULTILINE
+        ):
             sys.exit(f"CHANGELOG.md has no date for {version}. Write its heading as: ## {version} (YYYY-MM-DD)")
 
     def absolute(link: re.Match[str]) -> str:
         return f"{link[1]}({repository}/{'raw' if link[1].startswith('!') else 'blob'}/{name}/{link[2]})"
 
     readme.write_text(re.sub(r"(!?\[[^\]]*\])\((?!#)([^)\s]+)\)", absolute, readme.read_text()))
-    pages = {"Source": "", "Documentation": f"/blob/{name}/docs/README.md", "Changelog": f"/blob/{name}/CHANGELOG.md", "Issues": "/issues"}
+    pages = {
+        "Source": "",
+        "Documentation": f"/blob/{name}/docs/README.md",
+        "Changelog": f"/blob/{name}/CHANGELOG.md",
+        "Issues": "/issues",
+    }
     with project.open("a") as file:
         file.write("\n[project.urls]\n" + "".join(f'{title} = "{repository}{path}"\n' for title, path in pages.items()))
 

@@ -1,6 +1,6 @@
 """A bare echo server: what this machine's loop and kernel allow at most, without any work between reading and writing.
 
-    python -m bench.echo        prints "HOST:PORT LOOP" once it listens, and runs until its standard input ends
+python -m bench.echo        prints "HOST:PORT LOOP" once it listens, and runs until its standard input ends
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Three real node processes and an echo server, started for a benchmark and always ended with it.
 
-    python -m bench.group        starts a raft group, prints the raft leader's address, and stops it when standard input ends
+python -m bench.group        starts a raft group, prints the raft leader's address, and stops it when standard input ends
 """
 
 from __future__ import annotations

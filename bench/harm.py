@@ -142,7 +142,12 @@ def _postgres(fault: str) -> Iterator[Scene]:
     if fault == "clock":
         clock.write_text("+0")
         library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
-        variables = [f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1", "DONT_FAKE_MONOTONIC=1"]
+        variables = [
+            f"LD_PRELOAD={library}",
+            f"FAKETIME_TIMESTAMP_FILE={clock}",
+            "FAKETIME_NO_CACHE=1",
+            "DONT_FAKE_MONOTONIC=1",
+        ]
         server.command[:0] = ["env", *variables]
     with server.running():
         url = _prepared(server)
@@ -193,13 +198,22 @@ def both_work(worker: Callable[[str], Worker], stage: Stage, variant: str) -> st
         for each in (first, second):
             if isinstance(each, Tenure):
                 each.coordinator.close(limit=0)
-    return f"from {WATCHED_S - (until - began):.0f} s on, without end" if both else f"{both_s:.1f} s" if both_s else "never"
+    return (
+        f"from {WATCHED_S - (until - began):.0f} s on, without end"
+        if both
+        else f"{both_s:.1f} s"
+        if both_s
+        else "never"
+    )
 
 
 def main() -> None:
     sys.stdout.write("| fault | the usual lock | two hold it | two hold tenure's |\n|---|---|---|---|\n")
     with ThreadPoolExecutor(4) as threads:
-        runs = [[threads.submit(both_work, worker, stage, variant) for worker in (usual, Tenure)] for _, _, usual, stage, variant in CASES]
+        runs = [
+            [threads.submit(both_work, worker, stage, variant) for worker in (usual, Tenure)]
+            for _, _, usual, stage, variant in CASES
+        ]
         for (fault, lock, *_), (theirs, ours) in zip(CASES, runs, strict=True):
             sys.stdout.write(f"| {fault} | {lock} | {theirs.result()} | {ours.result()} |\n")
 

@@ -1,6 +1,6 @@
 """How many requests does an idle process send to its store? A real Redis counts them. It needs ``redis-server`` on the PATH.
 
-    python -m bench.idle
+python -m bench.idle
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ LEAP_DAY = "0 0 29 2 *"
 
 Declare = Callable[[tenure.Coordinator, str], Any]
 KINDS: dict[str, Declare] = {
-    "schedules": lambda coordinator, name: tenure.leader_scheduled(tenure.LeaderElector(coordinator), name, cron=LEAP_DAY),
+    "schedules": lambda coordinator, name: tenure.leader_scheduled(
+        tenure.LeaderElector(coordinator), name, cron=LEAP_DAY
+    ),
     "jobs with times": lambda coordinator, name: tenure.job(coordinator, name, cron=LEAP_DAY),
 }
 

@@ -95,7 +95,16 @@ class Subject:
             ports = free_ports(MACHINES)
             return [["uvicorn", f"{program}:app", "--port", str(port), "--workers", str(WORKERS)] for port in ports]
         scheduler = {"alone": "celery.beat:PersistentScheduler", "redis": "redbeat.RedBeatScheduler"}
-        beat = ["celery", "-A", program, "beat", "-l", "info", "-S", scheduler.get(self.form, "tenure.integrations.celery:Scheduler")]
+        beat = [
+            "celery",
+            "-A",
+            program,
+            "beat",
+            "-l",
+            "info",
+            "-S",
+            scheduler.get(self.form, "tenure.integrations.celery:Scheduler"),
+        ]
         return [[*beat, f"--pidfile={machine}.pid"] for machine in range(self.workers)]
 
     def start(self) -> None:
@@ -195,7 +204,9 @@ def start_redis(directory: Path, stack: ExitStack) -> str:
     return f"redis://127.0.0.1:{port}"
 
 
-def run_library(library: str, forms: Sequence[str], options: argparse.Namespace, directory: Path, stack: ExitStack) -> list[str]:
+def run_library(
+    library: str, forms: Sequence[str], options: argparse.Namespace, directory: Path, stack: ExitStack
+) -> list[str]:
     """Run all forms of a library side by side, each with its own store. Returns the rows of the table."""
     subjects = []
     for form in forms:
@@ -221,8 +232,12 @@ def run_library(library: str, forms: Sequence[str], options: argparse.Namespace,
             subject.start()
         while time.time() < begin_s:
             time.sleep(0.1)
-        if late := [subject.form for subject in subjects if subject.file.read_text().count("started") < subject.workers]:
-            raise SystemExit(f"{library}: not all processes of {', '.join(late)} started within {WARM_UP_S} s. Is the machine busy?")
+        if late := [
+            subject.form for subject in subjects if subject.file.read_text().count("started") < subject.workers
+        ]:
+            raise SystemExit(
+                f"{library}: not all processes of {', '.join(late)} started within {WARM_UP_S} s. Is the machine busy?"
+            )
         while time.time() < end_s + TURN_S / 2:
             for subject in subjects:
                 subject.supervise()
@@ -234,7 +249,10 @@ def run_library(library: str, forms: Sequence[str], options: argparse.Namespace,
                 # At any moment between two ticks.
                 kill_s = begin_s + (kills + 1) * options.kill_every + chance.random() * EVERY_S
                 if kills % 5 == 0:
-                    say(f"{LIBRARIES[library]}: {(time.time() - begin_s) / EVERY_S:.0f} of {options.ticks} ticks", sys.stderr)
+                    say(
+                        f"{LIBRARIES[library]}: {(time.time() - begin_s) / EVERY_S:.0f} of {options.ticks} ticks",
+                        sys.stderr,
+                    )
             time.sleep(0.02)
     finally:
         for subject in subjects:
@@ -251,14 +269,21 @@ def run_library(library: str, forms: Sequence[str], options: argparse.Namespace,
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        "python -m bench.kills", description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+        "python -m bench.kills",
+        description=DESCRIPTION,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("libraries", nargs="*", metavar="LIBRARY", help=f"{', '.join(LIBRARIES)}; all by default")
     parser.add_argument("--form", action="append", choices=list(FORMS), help="only this form; may be repeated")
     parser.add_argument("--ticks", type=int, default=500, help="how many times are due (default 500)")
-    parser.add_argument("--kill-every", type=float, default=5.0, metavar="S", help="seconds between two kills (default 5)")
+    parser.add_argument(
+        "--kill-every", type=float, default=5.0, metavar="S", help="seconds between two kills (default 5)"
+    )
     parser.add_argument("--seed", type=int, default=1, help="of the choice of victims (default 1)")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="a new directory for what the processes wrote and logged")
+    parser.add_argument(
+        "--keep", type=Path, metavar="DIR", help="a new directory for what the processes wrote and logged"
+    )
     options = parser.parse_args()
     libraries = options.libraries or list(LIBRARIES)
     if unknown := set(libraries) - set(LIBRARIES):
@@ -273,7 +298,9 @@ def main() -> None:
         for library in libraries:
             with ExitStack() as stores:
                 say("\n".join(run_library(library, options.form or list(FORMS), options, directory.absolute(), stores)))
-    version = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
+    version = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[
+        2
+    ]
     for name, value in surroundings(PACKAGES).items():
         say(f"\n{name}: {value}" + (f", Redis server {version[2:]}" if name == "versions" else ""))
 

@@ -89,7 +89,9 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
 
         rows = []
         for threads in (1, 16):
-            rounds = [[2 * in_threads(run, threads, 1.0)["per_s"] for run in (pair, two_hand_overs)] for _ in range(ROUNDS)]
+            rounds = [
+                [2 * in_threads(run, threads, 1.0)["per_s"] for run in (pair, two_hand_overs)] for _ in range(ROUNDS)
+            ]
             rates = [f"{median(each):,.0f}" for each in zip(*rounds, strict=True)]
             rows.append([str(threads), *rates, f"{median(ours / bare for ours, bare in rounds):.2f}"])
         io.stop()
@@ -161,7 +163,10 @@ def test_five_million_leases(show: Show) -> None:
         note_memory("after the load")
         assert coordinator.status().term == term
     show("bytes of the raft leader for each lease", columns(("", "now", "at most"), memory))
-    rows = [[name, *(f"{each[int(at * (len(each) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))] for name, each in took_ms.items()]
+    rows = [
+        [name, *(f"{each[int(at * (len(each) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))]
+        for name, each in took_ms.items()
+    ]
     show(
         f"pings during {median(renewals):,.0f} renewals a second, {snapshots} snapshots and a listing of {listed:,} leases",
         columns(("ms", "p50", "p99", "p99.9", "max"), rows),

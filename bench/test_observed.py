@@ -61,7 +61,11 @@ def test_grants_while_observed(tmp_path: Path, show: Callable[[str, list[str]], 
         command = [sys.executable, "-m", "tenure", "web", "--connect", nodes.endpoints, "--listen", page, "--insecure"]
         stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
         eventually(lambda: answers(f"http://{page}/readyz"), 30.0)
-        urls = [*(f"http://{each}/metrics" for each in nodes.metrics.values()), f"http://{page}/api/overview", f"http://{page}/api/leases"]
+        urls = [
+            *(f"http://{each}/metrics" for each in nodes.metrics.values()),
+            f"http://{page}/api/overview",
+            f"http://{page}/api/leases",
+        ]
         group = BenchGroup(nodes)
         run_load(group.leader(), 1, 256, [("acquire", 10_000)], warmup_ms=0, options=["--held-max", str(LEASES)])
         for number in range(ROUNDS):
@@ -70,7 +74,9 @@ def test_grants_while_observed(tmp_path: Path, show: Callable[[str, list[str]], 
                     rounds[watched].append([load_group(group, shape, lost)[0] for shape in SHAPES])
 
     def ratio(at: int, of: Callable[[Phase], float]) -> str:
-        low, middle, high = quantiles(of(one[at]) / of(other[at]) for one, other in zip(rounds[True], rounds[False], strict=True))
+        low, middle, high = quantiles(
+            of(one[at]) / of(other[at]) for one, other in zip(rounds[True], rounds[False], strict=True)
+        )
         return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
     rows = [[f"acquire {shape_name(shape)}", ratio(at, rate), ratio(at, typical_us)] for at, shape in enumerate(SHAPES)]

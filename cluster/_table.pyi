@@ -11,6 +11,7 @@ _Row = tuple[bytes, int, int, bytes, int, int, int, int, int, int, bytes]
 _Candidate = tuple[bytes, bytes, int, int | None, int | None, int, int]
 
 def join_large(parts: list[bytes]) -> bytes: ...
+
 @final
 class FrozenTable:
     """The state of a ``LeaseTable`` at one moment."""
@@ -26,9 +27,18 @@ class LeaseTable:
     """The state machine of the log; see ``ext/cluster/_table.pyx`` and ``docs/protocol.md``."""
 
     def __new__(
-        cls, *, seed: int = ..., leases_max: int = ..., text_max: int = ..., sessions_max: int = ..., sweep_max: int = ...,
-        records_max: int = ..., records_bytes_max: int = ..., writes_max: int = ...,
-        candidates_max: int = ..., candidates_bytes_max: int = ...,
+        cls,
+        *,
+        seed: int = ...,
+        leases_max: int = ...,
+        text_max: int = ...,
+        sessions_max: int = ...,
+        sweep_max: int = ...,
+        records_max: int = ...,
+        records_bytes_max: int = ...,
+        writes_max: int = ...,
+        candidates_max: int = ...,
+        candidates_bytes_max: int = ...,
     ) -> LeaseTable: ...
     def __reduce__(self) -> NoReturn: ...
     def apply(self, batch: bytes) -> tuple[bytes, bytes]: ...
@@ -75,7 +85,9 @@ class LeaseTable:
     def rows(self, name: bytes, now_ms: int) -> list[_Row]: ...
     def leaver(self, name: bytes, now_ms: int) -> _Row | None: ...
     def chain_length(self, name: bytes) -> int: ...
-    def leases_of_client(self, client_id: bytes, after_name: bytes) -> tuple[list[tuple[bytes, bytes, int]], bytes | None]: ...
+    def leases_of_client(
+        self, client_id: bytes, after_name: bytes
+    ) -> tuple[list[tuple[bytes, bytes, int]], bytes | None]: ...
     def scan(
         self, prefix: bytes, after_name: bytes, after_slot: int, limit: int, now_ms: int
     ) -> tuple[list[_Row], tuple[bytes, int] | None]: ...

@@ -57,9 +57,7 @@ class Backup:
 
 
 def encode(backup: Backup) -> bytes:
-    head = pack(
-        [backup.backup_id, backup.made_ms, backup.node_id, backup.index, backup.term, list(backup.members)]
-    )
+    head = pack([backup.backup_id, backup.made_ms, backup.node_id, backup.index, backup.term, list(backup.members)])
     front = _FRONT.pack(MAGIC, VERSION, 0, len(head), len(backup.state))
     digest = hashlib.sha256(front)
     digest.update(head)
@@ -78,7 +76,13 @@ def decode(data: bytes, name: str) -> Backup:
         UsageError: the backup is of a newer release.
     """
     if len(data) < _FRONT.size or data[: len(MAGIC)] != MAGIC:
-        what = "it is empty" if not data else "it does not begin like one" if data[:8] != MAGIC[: len(data)] else "it is cut short"
+        what = (
+            "it is empty"
+            if not data
+            else "it does not begin like one"
+            if data[:8] != MAGIC[: len(data)]
+            else "it is cut short"
+        )
         raise BackupDamaged(f"{name} is not a backup: {what}", "Name a file that 'snapshot save' has written")
     _, version, _, head_bytes, state_bytes = _FRONT.unpack_from(data)
     if version != VERSION:
@@ -117,7 +121,9 @@ def load(state: bytes, name: str) -> LeaseTable:
     try:
         table.restore(state)
     except ValueError as error:
-        raise BackupDamaged(f"{name}: its state cannot be loaded: {error}", "It may be of a newer release: use that one") from None
+        raise BackupDamaged(
+            f"{name}: its state cannot be loaded: {error}", "It may be of a newer release: use that one"
+        ) from None
     if table.level > FORMAT_LEVEL:
         raise _newer(f"{name} has a state of format level {table.level}, this release knows {FORMAT_LEVEL}")
     return table
@@ -190,4 +196,6 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
     digest.update(hashlib.sha256(backup.state).digest())
     # The engine's own first entry has index 1 and term 0, and is never compared. The state must come after it.
     index, term = max(backup.index, 2), max(backup.term, 1)
-    return NewGroupState(digest.digest()[:ID_BYTES], table.snapshot(), index, term, names, table.grants_from - table.time_ms)
+    return NewGroupState(
+        digest.digest()[:ID_BYTES], table.snapshot(), index, term, names, table.grants_from - table.time_ms
+    )

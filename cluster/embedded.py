@@ -84,12 +84,16 @@ def node_config(
     if not isinstance(peers, Iterable):
         raise UsageError(f"peers is {type(peers).__name__}", "give the addresses of all nodes, as text or as a list")
     texts = peers.split(",") if isinstance(peers, str) else list(peers)
-    if data_dir is not None and (not (isinstance(data_dir, str) or hasattr(data_dir, "__fspath__")) or "\0" in str(data_dir)):
+    if data_dir is not None and (
+        not (isinstance(data_dir, str) or hasattr(data_dir, "__fspath__")) or "\0" in str(data_dir)
+    ):
         raise UsageError(f"data_dir={data_dir!r} is not a path", "give a path, or leave it out")
     shortest_s, longest_s, heartbeat_s = election(rhythm)
     config = NodeConfig(
         listen=Address.parse(listen, what="listen"),
-        peers=tuple(str(Address.parse(text, what="peer")) for text in texts if not isinstance(text, str) or text.strip()),
+        peers=tuple(
+            str(Address.parse(text, what="peer")) for text in texts if not isinstance(text, str) or text.strip()
+        ),
         advertise=None if advertise is None else Address.parse(advertise, what="advertise"),
         data_dir=None if data_dir is None else str(data_dir),
         ephemeral=flag(ephemeral, "ephemeral"),
@@ -157,7 +161,19 @@ def join(
         CoordinationError: the data directory is damaged, or the node had to stop (a full disk, a removal from the raft group).
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
+        listen,
+        peers,
+        single,
+        data_dir,
+        ephemeral,
+        durability,
+        secret,
+        tls,
+        insecure,
+        advertise,
+        election,
+        metrics,
+        metrics_names,
     )
     patience_s = limit_s(ready_timeout, "ready_timeout")
     report_blocked_loop()
@@ -247,7 +263,14 @@ class LocalLog:
         return True
 
     def status(self) -> dict[str, Any]:
-        me = {"node_id": LOCAL_ADDRESS, "role": "leader", "match_index": self._index, "lag": 0, "connected": True, "voter": True}
+        me = {
+            "node_id": LOCAL_ADDRESS,
+            "role": "leader",
+            "match_index": self._index,
+            "lag": 0,
+            "connected": True,
+            "voter": True,
+        }
         return {
             "node_id": LOCAL_ADDRESS,
             "role": "leader",
@@ -320,7 +343,9 @@ def local(*, node_id: str | None = None) -> Coordinator:
     io = IoThread("tenure-local", RealEnv)
     try:
         node = io.run(_start_local(io.env))
-        client = RaftBackend(LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close)
+        client = RaftBackend(
+            LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close
+        )
         client.end_when_forgotten()
         return Coordinator(client)
     except BaseException:

@@ -55,7 +55,11 @@ def text(status: Mapping[str, Any], present: Mapping[str, list[Holder]], previou
 def _names(present: Mapping[str, list[Holder]], previous: Mapping[str, Holder]) -> Iterator[str]:
     samples: tuple[Mapping[str, Any], ...] = (
         {_labels(name=name): len(holders) for name, holders in present.items()},
-        {_labels(name=name, slot=str(each.slot), holder=each.node_id): each.wall_s for name in present for each in present[name]},
+        {
+            _labels(name=name, slot=str(each.slot), holder=each.node_id): each.wall_s
+            for name in present
+            for each in present[name]
+        },
         {_labels(name=name, holder=each.node_id, reason=each.reason): each.wall_s for name, each in previous.items()},
     )
     for (metric, says), values in zip(NAME_GAUGES.items(), samples, strict=True):
@@ -70,7 +74,9 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
                 yield from _head(metric, kind, says)
                 yield f"tenure_{metric} {_number(values[key])}"
     for metric, (key, says) in MEMBER_GAUGES.items():
-        yield from _labelled(metric, "gauge", says, {_labels(member=each["node_id"]): each[key] for each in status["members"]})
+        yield from _labelled(
+            metric, "gauge", says, {_labels(member=each["node_id"]): each[key] for each in status["members"]}
+        )
     refused = {_labels(limit=limit): count for limit, count in status["refused"].items()}
     yield from _labelled("refused_total", "counter", "Requests that were refused because a limit was reached.", refused)
 

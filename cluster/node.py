@@ -79,7 +79,9 @@ class NodeConfig:
         written: dict[str, str] = {}
         for address in (self.address, *self.peers):
             if (first := written.setdefault(address.replace("localhost:", "127.0.0.1:"), address)) != address:
-                raise UsageError(f"{first} and {address} are the same node", "write one of the two, and the same on every node")
+                raise UsageError(
+                    f"{first} and {address} are the same node", "write one of the two, and the same on every node"
+                )
         if self.single and others:
             raise UsageError("single and peers exclude each other", "leave out --single, or --peers")
         if len(self.peers) > PEERS_MAX:
@@ -89,7 +91,9 @@ class NodeConfig:
             raise UsageError(f"{shown}: port 0 cannot be advertised to others", "choose a port")
         if shown.host in ANY_HOSTS:
             text = f"{shown} means every address of this machine, and nobody can dial that"
-            raise UsageError(text, "give the address under which the others reach this node (advertise= or --advertise)")
+            raise UsageError(
+                text, "give the address under which the others reach this node (advertise= or --advertise)"
+            )
         if self.durability not in DURABILITIES:
             raise UsageError(f"durability {self.durability!r} is not known", "choose fsync or process")
         if self.ephemeral and self.data_dir is not None:
@@ -101,7 +105,9 @@ class NodeConfig:
             )
         for name in self.metrics_names:
             if not isinstance(name, str) or not is_valid_name(name.encode("utf-8", "replace")):
-                raise UsageError(f"metrics_names has {name!r}, which is not a valid name", "give the names as they are acquired")
+                raise UsageError(
+                    f"metrics_names has {name!r}, which is not a valid name", "give the names as they are acquired"
+                )
         self.secrets.of_role("peer")
         check_exposure((self.listen, *self.also_listen), self.secrets, self.tls, self.insecure)
 
@@ -133,7 +139,9 @@ class Node:
         self.address = config.address
         self.tls = tls
         self.others = tuple(peer for peer in config.peers if peer != self.address)
-        self.server = Server(env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s)
+        self.server = Server(
+            env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
+        )
         self.server.on_cluster_id = self._learn_cluster_id
         self.server.surroundings = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
         self.net = NodeNetwork(
@@ -208,7 +216,11 @@ class Node:
             CoordinationError: the node had to stop.
         """
         until = self._env.clock() + timeout_s
-        while self.raft.leader is None or (self.raft.is_leader and not self.server.batcher.serving) or not self.server.table.cluster_id:
+        while (
+            self.raft.leader is None
+            or (self.raft.is_leader and not self.server.batcher.serving)
+            or not self.server.table.cluster_id
+        ):
             if self.failure is not None:
                 raise self.failure
             if self._env.clock() >= until:
@@ -226,7 +238,11 @@ class Node:
             first = next(iter(refusals.values()))
             return type(first)(f"{text}; {'; '.join(reasons)}", first.hint)
         # A majority is enough only for a group that has been formed.
-        enough = "a majority of the nodes" if self._storage.meta.joined else "all nodes, since a raft group forms when all answer"
+        enough = (
+            "a majority of the nodes"
+            if self._storage.meta.joined
+            else "all nodes, since a raft group forms when all answer"
+        )
         return Unavailable(text, f"start {enough}, and check the addresses in peers")
 
     async def open_client(self, hello: Hello) -> tuple[Connection, Welcome]:
@@ -240,11 +256,17 @@ class Node:
     def leave(self) -> None:
         """Close the node of a program that ends. Warn if the other members have no majority without it."""
         if not self._closed:
-            members = [member for member in self.raft.status()["members"] if member["role"] in ("leader", "follower", "candidate")]
+            members = [
+                member
+                for member in self.raft.status()["members"]
+                if member["role"] in ("leader", "follower", "candidate")
+            ]
             left = sum(member["connected"] for member in members) - 1
             if 0 < left == len(members) // 2:
                 hint = "nothing is granted until a node is back; programs that end should use connect, not join"
-                logger.warning("node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint)
+                logger.warning(
+                    "node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
+                )
         self.close()
 
     def close(self) -> None:

@@ -29,7 +29,9 @@ def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
     """
     data = encode_snapshot(new.index, new.term, new.members, new.state)[:]
     if len(data) > SNAPSHOT_MAX_BYTES:
-        raise UsageError(f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES", "It cannot be sent to other nodes")
+        raise UsageError(
+            f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES", "It cannot be sent to other nodes"
+        )
     state = PersistentState(
         term=new.term,
         cluster_id=new.cluster_id,
@@ -95,7 +97,9 @@ def _read_members(index: int, command: bytes, directory: str) -> tuple[str, ...]
     try:
         return decode_member_list(index, command).names
     except ValueError as error:
-        raise CoordinationError(f"the log in {directory!r}: {error}", "Use the release that the node ran, or a newer one") from None
+        raise CoordinationError(
+            f"the log in {directory!r}: {error}", "Use the release that the node ran, or a newer one"
+        ) from None
 
 
 def _apply(table: LeaseTable, command: bytes, directory: str) -> None:

@@ -139,7 +139,9 @@ class SharedNode:
                         return
                     # Files or memory may be short for a moment only.
                     known = isinstance(error, CoordinationError)
-                    logger.error("shared_node.takeover_failed node=%s reason=%s", self._config.address, error, exc_info=not known)
+                    logger.error(
+                        "shared_node.takeover_failed node=%s reason=%s", self._config.address, error, exc_info=not known
+                    )
                     pause_s = self._back_off()
                 self._unlock()
                 await asyncio.sleep(pause_s)
@@ -221,7 +223,9 @@ def _socket_address(path: object) -> Address:
     text = str(path)
     address = Address.parse(text if text.startswith("unix:") else f"unix:{text}", what="socket_path")
     if not address.path.startswith("/"):
-        raise UsageError(f"socket_path {text!r} is not absolute", "every process must mean the same file: begin it with /")
+        raise UsageError(
+            f"socket_path {text!r} is not absolute", "every process must mean the same file: begin it with /"
+        )
     return address
 
 
@@ -270,7 +274,19 @@ def join_or_connect(
             raft group). The message gives the reason.
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
+        listen,
+        peers,
+        single,
+        data_dir,
+        ephemeral,
+        durability,
+        secret,
+        tls,
+        insecure,
+        advertise,
+        election,
+        metrics,
+        metrics_names,
     )
     socket = _socket_address(socket_path)
     patience_s = limit_s(ready_timeout, "ready_timeout")
@@ -279,7 +295,9 @@ def join_or_connect(
     return Coordinator(take_part(patience_s), functools.partial(take_part, 0.0), node_id)
 
 
-def _take_part(config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float) -> RaftBackend:
+def _take_part(
+    config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float
+) -> RaftBackend:
     io = IoThread("tenure-node", RealEnv)
 
     async def take() -> SharedNode:

@@ -132,8 +132,13 @@ def public_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: no
     if node.get("refdomain") != "py":
         return None
     for title, names in described().values():
-        if f"{title}.{name}" in names and module in ("", getattr(getattr(import_module(title), name), "__module__", "")):
-            return env.domains["py"].resolve_xref(env, node["refdoc"], app.builder, "obj", f"{title}.{name}", node, text)
+        if f"{title}.{name}" in names and module in (
+            "",
+            getattr(getattr(import_module(title), name), "__module__", ""),
+        ):
+            return env.domains["py"].resolve_xref(
+                env, node["refdoc"], app.builder, "obj", f"{title}.{name}", node, text
+            )
     return None
 
 

@@ -27,7 +27,11 @@ TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "names": "NameList
 
 def constants() -> Iterator[str]:
     """All codes, and the limits that occur in the sources. An enumerator of C holds an int, so larger limits become macros."""
-    words = {word for source in Path(__file__).parent.rglob("*.p?[xdi]") for word in re.findall(r"\w+", source.read_text("utf-8"))}
+    words = {
+        word
+        for source in Path(__file__).parent.rglob("*.p?[xdi]")
+        for word in re.findall(r"\w+", source.read_text("utf-8"))
+    }
     known = vars(argument_limits) | vars(limits)
     numbers = {name: value for name, value in known.items() if name in words and isinstance(value, int)}
     large = [name for name, value in numbers.items() if value > INT_MAX]
@@ -99,7 +103,9 @@ def sources() -> dict[str, str]:
     """What is to be included, by file name. ``PROTOCOL`` tells tests whether the compiled modules are up to date."""
     texts = {"constants.pxi": "\n".join(constants()), "operations.pxi": "\n".join(operations())}
     checksum = crc32("\n".join(texts.values()).encode())
-    return {name: f"# Written by ext/protocol.py.\n{text}\n" for name, text in texts.items()} | {"checksum.pxi": f"PROTOCOL = {checksum}\n"}
+    return {name: f"# Written by ext/protocol.py.\n{text}\n" for name, text in texts.items()} | {
+        "checksum.pxi": f"PROTOCOL = {checksum}\n"
+    }
 
 
 def write(directory: Path) -> None:

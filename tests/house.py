@@ -100,14 +100,19 @@ def import_circles(names: list[str]) -> list[set[str]]:
             for outer in [alias.name if isinstance(node, ast.Import) else node.module or ""]
             for inner in [f"{outer}.{alias.name}"]
         }
-        & found.keys()
-        - {module}
+        & found.keys() - {module}
         for module, name in found.items()
     }
     reached = imported
-    while (further := {module: seen.union(*(reached[each] for each in seen)) for module, seen in reached.items()}) != reached:
+    while (
+        further := {module: seen.union(*(reached[each] for each in seen)) for module, seen in reached.items()}
+    ) != reached:
         reached = further
-    circles = {frozenset(other for other in seen if module in reached[other]) for module, seen in reached.items() if module in seen}
+    circles = {
+        frozenset(other for other in seen if module in reached[other])
+        for module, seen in reached.items()
+        if module in seen
+    }
     return sorted(map(set, circles), key=sorted)
 
 

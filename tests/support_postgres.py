@@ -43,7 +43,15 @@ def running_postgres(port: int | None = None) -> Iterator[str]:
         if user:
             shutil.chown(home, user)
         data = f"{home}/data"
-        initialize = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", data]
+        initialize = [
+            f"{programs}/initdb",
+            "--username=shop",
+            "--auth=trust",
+            "--no-sync",
+            "--encoding=UTF8",
+            "--locale=C",
+            data,
+        ]
         subprocess.run(initialize, user=user, cwd=home, stdout=subprocess.DEVNULL, check=True)
         command = [f"{programs}/postgres", "-D", data, "-k", home]
         command += ["-h", "127.0.0.1", "-p", str(port)] if port else ["-h", "", "-c", "fsync=off"]

@@ -50,7 +50,10 @@ It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psy
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        "python -m bench.billing", description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+        "python -m bench.billing",
+        description=DESCRIPTION,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
     add("--items", type=int, default=100_000, help="customers to bill (default 100000)")
@@ -60,17 +63,39 @@ def parse() -> argparse.Namespace:
     add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service charges at every call")
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
-    add("--poll", type=float, default=1, metavar="S", help="seconds between looks for work (default 1, as in tenure and DBOS)")
+    add(
+        "--poll",
+        type=float,
+        default=1,
+        metavar="S",
+        help="seconds between looks for work (default 1, as in tenure and DBOS)",
+    )
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
-    add("--unanswered", type=float, default=0.003, metavar="SHARE", help="of the calls, which get no answer (default 0.003)")
+    add(
+        "--unanswered",
+        type=float,
+        default=0.003,
+        metavar="SHARE",
+        help="of the calls, which get no answer (default 0.003)",
+    )
     add("--no-restart", action="store_true", help="a killed worker never returns; needs --billing-only")
     add("--billing-only", action="store_true", help="one release, and no jobs on the shared row")
-    add("--calm", action="store_true", help="measure speed: --billing-only without faults or latency, and all tenants at once")
+    add(
+        "--calm",
+        action="store_true",
+        help="measure speed: --billing-only without faults or latency, and all tenants at once",
+    )
     add("--system", choices=("tenure", "redis", "dbos"), default="tenure", help="the other two imply --billing-only")
-    add("--patience", type=int, default=60, metavar="S", help="give up when nobody was charged for so long (default 60)")
+    add(
+        "--patience", type=int, default=60, metavar="S", help="give up when nobody was charged for so long (default 60)"
+    )
     add("--no-fsync", action="store_true", help="the new nodes and their database do not wait for the disk")
     add("--seed", type=int, default=1, help="of the faults' moments and victims (default 1)")
-    add("--connect", metavar="TARGET", help="raft nodes or a store's URL, with no jobs in it yet (default: three new nodes)")
+    add(
+        "--connect",
+        metavar="TARGET",
+        help="raft nodes or a store's URL, with no jobs in it yet (default: three new nodes)",
+    )
     add("--database", metavar="URL", help="an empty PostgreSQL database for the invoices (default: a new server)")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
@@ -135,9 +160,18 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
 
     service, keys = director.service, not director.options.no_keys
     # With keys, release 2 would have repeated these calls. Release 1 cannot.
-    rolled_back = [run for run in doubts if keys and run.doubt and run.doubt.step == "receipt" and "does not reach" in str(run.error)]
+    rolled_back = [
+        run
+        for run in doubts
+        if keys and run.doubt and run.doubt.step == "receipt" and "does not reach" in str(run.error)
+    ]
     listed = {int(run.id.partition(":")[2]) for run in doubts if run not in rolled_back}
-    found = count(column("SELECT id FROM customers WHERE NOT gone"), service.charges, set(column("SELECT customer FROM invoices")), listed)
+    found = count(
+        column("SELECT id FROM customers WHERE NOT gone"),
+        service.charges,
+        set(column("SELECT customer FROM invoices")),
+        listed,
+    )
     by_release_2 = column("SELECT customer FROM invoices WHERE release = 2")
     harm = {
         "charged twice": found.twice,
@@ -185,7 +219,9 @@ def start_servers(stack: ExitStack, options: argparse.Namespace, directory: Path
         options.connect = f"redis://{stack.enter_context(servers.redis(directory))()}"
     if options.connect:
         return None
-    group = stack.enter_context(NodeGroup(directory, options=("--durability", "process" if options.no_fsync else "fsync")))
+    group = stack.enter_context(
+        NodeGroup(directory, options=("--durability", "process" if options.no_fsync else "fsync"))
+    )
     options.connect = group.endpoints
     return group
 

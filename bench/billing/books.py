@@ -25,7 +25,9 @@ class Count:
     in_doubt: int
 
 
-def count(owing: Iterable[int], charges: Mapping[int, int], invoiced: Collection[int], listed: Collection[int]) -> Count:
+def count(
+    owing: Iterable[int], charges: Mapping[int, int], invoiced: Collection[int], listed: Collection[int]
+) -> Count:
     """Judge a run. A customer whose tenant has left owes nothing, but a charge that was made needs its invoice."""
     finished = {customer for customer in charges if customer in invoiced}
     lost = {*owing, *charges, *invoiced} - finished - set(listed)

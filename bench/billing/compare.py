@@ -26,7 +26,9 @@ PATIENCE_S = 20
 def run(*arguments: str) -> dict[str, str]:
     """The figures of one run. Its exit status only says whether they are all zero."""
     say(" ".join(["python -m bench.billing", *arguments]), sys.stderr)
-    done = subprocess.run([sys.executable, "-m", "bench.billing", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "bench.billing", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
+    )
     if not done.stdout:
         raise SystemExit("that run has failed")
     return dict(line.split(": ") for line in done.stdout.splitlines())
@@ -57,7 +59,10 @@ def speeds(options: argparse.Namespace) -> dict[str, list[str]]:
     for name in ROWS:
         ratios = [rates[name] / rates["DBOS"] for rates in rounds]
         spread = "" if name == "DBOS" else f" ({min(ratios):.1f} to {max(ratios):.1f})"
-        cells[name] = [f"{statistics.median(rates[name] for rates in rounds):,.0f}", f"{statistics.median(ratios):.1f}{spread}"]
+        cells[name] = [
+            f"{statistics.median(rates[name] for rates in rounds):,.0f}",
+            f"{statistics.median(ratios):.1f}{spread}",
+        ]
     return cells
 
 
@@ -81,7 +86,17 @@ def main() -> None:
         for name, cells in speeds(options).items():
             table[name] += cells
     lines = [f"| {' | '.join([name, *cells])} |" for name, cells in table.items()]
-    say("\n".join([lines[0], "|---" * (len(table[""]) + 1) + "|", *lines[1:], "", *(f"{name}: {text}" for name, text in about.items())]))
+    say(
+        "\n".join(
+            [
+                lines[0],
+                "|---" * (len(table[""]) + 1) + "|",
+                *lines[1:],
+                "",
+                *(f"{name}: {text}" for name, text in about.items()),
+            ]
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -63,7 +63,12 @@ class Director:
     """One run. ``happened`` counts the faults that took place."""
 
     def __init__(
-        self, options: argparse.Namespace, service: Payments, database: psycopg.Connection[Any], group: NodeGroup | None, log: Path
+        self,
+        options: argparse.Namespace,
+        service: Payments,
+        database: psycopg.Connection[Any],
+        group: NodeGroup | None,
+        log: Path,
     ) -> None:
         self.options, self.service, self.database, self.group, self.log = options, service, database, group, log
         self.happened: Counter[str] = Counter()
@@ -87,7 +92,12 @@ class Director:
         events: list[tuple[float, Event]] = []
         for tenant in range(tenants):
             ids = range(options.items * tenant // tenants + 1, options.items * (tenant + 1) // tenants + 1)
-            events.append((max(0, tenant - abreast + 1) * options.items / tenants * FAULTS_UNTIL, partial(self._come, tenant, ids)))
+            events.append(
+                (
+                    max(0, tenant - abreast + 1) * options.items / tenants * FAULTS_UNTIL,
+                    partial(self._come, tenant, ids),
+                )
+            )
             self._tenants.add(tenant)
         for number, tenant in enumerate(() if options.calm else LEAVING, 1):
             ids, at = range(number * options.items + 1, (number + 1) * options.items), number * options.items / 4
@@ -143,7 +153,11 @@ class Director:
         if self._timers:
             return None
         if self.coordinator is None:
-            return [] if {row[0] for row in self.database.execute("SELECT id FROM tenants WHERE finished")} == self._tenants else None
+            return (
+                []
+                if {row[0] for row in self.database.execute("SELECT id FROM tenants WHERE finished")} == self._tenants
+                else None
+            )
         jobs = self.coordinator.jobs
         with suppress(tenure.Unavailable):
             if {run.id for run in jobs.runs("billing", state="done")} >= set(map(str, self._tenants)):
@@ -160,7 +174,9 @@ class Director:
             self.coordinator.close()
 
     def _come(self, tenant: int, ids: range) -> bool:
-        self.database.execute("INSERT INTO customers SELECT generate_series(%s::int, %s::int), %s", (ids.start, ids.stop - 1, tenant))
+        self.database.execute(
+            "INSERT INTO customers SELECT generate_series(%s::int, %s::int), %s", (ids.start, ids.stop - 1, tenant)
+        )
         self.database.execute("INSERT INTO tenants VALUES (%s)", (tenant,))
         return True
 
@@ -174,7 +190,11 @@ class Director:
     def _strike(self, fault: str, number: int, spared_s: float) -> Worker | None:
         """Send a signal to a worker that is working. None: there is none at present."""
         now, called_at = time.monotonic(), self.service.called_at
-        working = [each for each in self._workers if now - called_at.get(each.serial, 0) < WORKING_S and each.spared_until < now]
+        working = [
+            each
+            for each in self._workers
+            if now - called_at.get(each.serial, 0) < WORKING_S and each.spared_until < now
+        ]
         if not working:
             return None
         victim = self._chance.choice(working)

@@ -63,7 +63,11 @@ class Shop:
         return [row[0] for row in cursor] if cursor.description else []
 
     def customers(self, tenant: int, after: int | None) -> list[int]:
-        return self.sql("SELECT id FROM customers WHERE tenant = %s AND id > %s AND NOT gone ORDER BY id LIMIT 50", tenant, after or 0)
+        return self.sql(
+            "SELECT id FROM customers WHERE tenant = %s AND id > %s AND NOT gone ORDER BY id LIMIT 50",
+            tenant,
+            after or 0,
+        )
 
     def post(self, effect: str, tenant: int, customer: int, key: str) -> int:
         """Ask the service for a ``charge`` or a ``receipt``, and return its number."""

@@ -13,7 +13,14 @@ from bench.billing.shop import AT_ONCE, Shop
 
 
 def work(shop: Shop) -> None:
-    DBOS(config={"name": "billing", "system_database_url": shop.connect, "executor_id": f"worker-{shop.place}", "log_level": "WARNING"})
+    DBOS(
+        config={
+            "name": "billing",
+            "system_database_url": shop.connect,
+            "executor_id": f"worker-{shop.place}",
+            "log_level": "WARNING",
+        }
+    )
 
     def finish(tenant: int) -> None:
         shop.sql("UPDATE tenants SET finished = true WHERE id = %s", tenant)
@@ -23,7 +30,9 @@ def work(shop: Shop) -> None:
         while page := DBOS.run_step({"name": "customers"}, shop.customers, tenant, after):
             for customer in page:
                 key = f"{DBOS.workflow_id}-{customer}"
-                charge = DBOS.run_step({"name": "charge", "retries_allowed": True}, shop.post, "charge", tenant, customer, key)
+                charge = DBOS.run_step(
+                    {"name": "charge", "retries_allowed": True}, shop.post, "charge", tenant, customer, key
+                )
                 DBOS.run_step({"name": "invoice"}, shop.invoice, charge, customer)
             after = page[-1]
         DBOS.run_step({"name": "finish"}, finish, tenant)

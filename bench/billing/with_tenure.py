@@ -14,7 +14,13 @@ def work(shop: Shop) -> None:
     options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=shop.poll, backoff=(0.1, 1))
     key_lasts = 24 * 3600 if shop.keys else 0
 
-    @tenure.job(coordinator, "billing", each=lambda run, after: shop.customers(run.args[0], after), version=shop.release, options=options)
+    @tenure.job(
+        coordinator,
+        "billing",
+        each=lambda run, after: shop.customers(run.args[0], after),
+        version=shop.release,
+        options=options,
+    )
     def bill(run: Run, customer: int) -> None:
         (tenant,) = run.args
         charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_lasts=key_lasts)
@@ -30,7 +36,15 @@ def work(shop: Shop) -> None:
 
     def writer(name: str) -> object:
         every = 5 * shop.poll
-        declare = tenure.job(coordinator, name, every=every, catch_up="latest", resources=["totals"], version=shop.release, options=options)
+        declare = tenure.job(
+            coordinator,
+            name,
+            every=every,
+            catch_up="latest",
+            resources=["totals"],
+            version=shop.release,
+            options=options,
+        )
         return declare(lambda run: add_one(shop, name))
 
     tenure.serve(coordinator, bill, find_tenants, *map(writer, () if shop.billing_only else ("aggregate", "backfill")))

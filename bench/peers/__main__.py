@@ -67,7 +67,9 @@ def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seco
         for system in systems[start:] + systems[:start]:
             figures = measure(group, system, leaders[server_of(system)], seconds)
             results.setdefault(group.key, {}).setdefault(system, []).append(figures)
-            shown = figures and (page.duration(figures["p50_us"]) if group.client == "waits" else f"{figures['per_s']:,.0f}")
+            shown = figures and (
+                page.duration(figures["p50_us"]) if group.client == "waits" else f"{figures['per_s']:,.0f}"
+            )
             line += f"  {system} {shown or 'failed'}"
         say(line, sys.stderr)
 
@@ -109,7 +111,10 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        "python -m bench.peers", description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+        "python -m bench.peers",
+        description=DESCRIPTION,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; you may give several")
     parser.add_argument("--quick", action="store_true", help="one round of short measurements; the page is not written")
@@ -127,7 +132,9 @@ def main() -> None:
         say("getting what is missing", sys.stderr)
         install.libraries()
         for part in options.part or PARTS:
-            found, about[part] = run_part(part, peers, *(1, QUICK_SECONDS) if options.quick else (options.rounds, SECONDS))
+            found, about[part] = run_part(
+                part, peers, *(1, QUICK_SECONDS) if options.quick else (options.rounds, SECONDS)
+            )
             results.update(found)
             if counts:
                 SAVED.parent.mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,14 @@ from bench.report import ROOT
 HOME = ROOT / "build" / "peers"
 # The release whose packages have a current etcd and ZooKeeper. Both run on other releases, too.
 RELEASE = "trixie"
-ZOOKEEPER = ("libzookeeper-java", "libslf4j-java", "libdropwizard-metrics-java", "libsnappy-java", "libcommons-io-java", "libnetty-java")
+ZOOKEEPER = (
+    "libzookeeper-java",
+    "libslf4j-java",
+    "libdropwizard-metrics-java",
+    "libsnappy-java",
+    "libcommons-io-java",
+    "libnetty-java",
+)
 # ``zookeeper`` comes last. Its manifest adds jars of /usr/share/java, and those of another release would hide the ones after it.
 JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
 CLIENTS = ("redis", "kazoo", "etcd3gw", "aetcd", "psycopg", "psycopg2", "tooz", "redbeat", "matplotlib")
@@ -47,7 +54,10 @@ def libraries(group: str = "peers", modules: Sequence[str] = CLIENTS) -> None:
     # Not ``--group``, which needs pip 25.1. Not ``tomllib``, which needs Python 3.11.
     (line,) = re.findall(rf"^{group} = (.*)$", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     wanted = json.loads(line)
-    run([sys.executable, "-m", "pip", "install", "--quiet", "--target", target, *wanted], f"or install {shlex.join(wanted)}")
+    run(
+        [sys.executable, "-m", "pip", "install", "--quiet", "--target", target, *wanted],
+        f"or install {shlex.join(wanted)}",
+    )
     importlib.invalidate_caches()
 
 
@@ -58,7 +68,10 @@ def from_conda(package: str, program: str) -> str:
     prefix = HOME / package
     if not (prefix / "bin" / program).exists():
         hint = f"or put {program} on the PATH"
-        run(["micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix), "--channel", "conda-forge", package], hint)
+        run(
+            ["micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix), "--channel", "conda-forge", package],
+            hint,
+        )
     return str(prefix / "bin" / program)
 
 

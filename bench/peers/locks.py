@@ -38,7 +38,11 @@ class Terms(NamedTuple):
 
 def url(system: str, address: str) -> str:
     """What tenure connects to."""
-    urls = {"redis": f"redis://{address}", "postgresql": f"postgresql://shop@{address}/postgres", "etcd": f"etcd://{address}"}
+    urls = {
+        "redis": f"redis://{address}",
+        "postgresql": f"postgresql://shop@{address}/postgres",
+        "etcd": f"etcd://{address}",
+    }
     return urls.get(system.partition("/")[0], address)
 
 
@@ -96,7 +100,9 @@ def _etcd(system: str, address: str, terms: Terms) -> Locks:
 
     @contextmanager
     def lock(name: str) -> Iterator[None]:
-        held = client.post(client.get_url("/lock/lock"), json={"name": base64.b64encode(name.encode()).decode(), "lease": lease.id})
+        held = client.post(
+            client.get_url("/lock/lock"), json={"name": base64.b64encode(name.encode()).decode(), "lease": lease.id}
+        )
         yield
         client.post(client.get_url("/lock/unlock"), json={"key": held["key"]})
 

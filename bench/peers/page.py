@@ -28,7 +28,11 @@ THREADS = {
     "etcd": "etcd, its lock service",
     "zookeeper": "ZooKeeper, `Lock` of kazoo",
 }
-TASKS = {**{system: THREADS[system] for system in OURS}, "redis": "Redis, `Lock` of redis.asyncio", "etcd": "etcd, `Lock` of aetcd"}
+TASKS = {
+    **{system: THREADS[system] for system in OURS},
+    "redis": "Redis, `Lock` of redis.asyncio",
+    "etcd": "etcd, `Lock` of aetcd",
+}
 ONE_THREAD = {**THREADS, "tenure/auto-extend": "tenure with `auto_extend`", "relay": "relay, no lock"}
 SERVERS = {
     **{system: THREADS[system] for system in OURS},
@@ -103,7 +107,9 @@ def ratio(ours: Sequence[Figures | None], theirs: Sequence[Figures | None]) -> s
 
 
 def rows(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
-    return "\n".join([f"| {' | '.join(head)} |", "|---" * len(head) + "|", *(f"| {' | '.join(cells)} |" for cells in body)])
+    return "\n".join(
+        [f"| {' | '.join(head)} |", "|---" * len(head) + "|", *(f"| {' | '.join(cells)} |" for cells in body)]
+    )
 
 
 def duration(microseconds: float) -> str:
@@ -136,7 +142,9 @@ def store_ratios(results: Results) -> str:
         measured = results.get(group.key, {})
         return ratio(measured.get(f"{server_of(system)}/tenure", []), measured.get(system, []))
 
-    body = ([name, *(cell(group, system) for group in groups)] for system, name in STORES.items() if "tenure" not in system)
+    body = (
+        [name, *(cell(group, system) for group in groups)] for system, name in STORES.items() if "tenure" not in system
+    )
     return rows(["tenure on the same server / it", *(group.title for group in groups)], body)
 
 

@@ -36,7 +36,11 @@ def start(stack: ExitStack, command: Sequence[str], log: Path) -> None:
     """Start a server that ends with the stack."""
     with log.open("ab") as output:
         process = subprocess.Popen(
-            ["sh", "-c", GUARD, "sh", *command], stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True
+            ["sh", "-c", GUARD, "sh", *command],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
         )
     assert process.stdin is not None
     stack.callback(process.wait)
@@ -92,7 +96,11 @@ def relay(directory: Path, durability: str) -> Iterator[Leader]:
 def start_redis(stack: ExitStack, directory: Path, *options: str) -> str:
     program, (port,) = install.from_conda("redis-server", "redis-server"), free_ports(1)
     directory.mkdir(exist_ok=True)
-    start(stack, [program, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", str(directory), *options], directory / "log")
+    start(
+        stack,
+        [program, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", str(directory), *options],
+        directory / "log",
+    )
     return find([f"127.0.0.1:{port}"], lambda address: "PONG" in ask(address, b"PING\r\n"))
 
 
@@ -141,9 +149,19 @@ def etcd(directory: Path) -> Iterator[Leader]:
 
     with ExitStack() as stack:
         for i, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-            urls = {"listen-client": client, "advertise-client": client, "listen-peer": peer, "initial-advertise-peer": peer}
+            urls = {
+                "listen-client": client,
+                "advertise-client": client,
+                "listen-peer": peer,
+                "initial-advertise-peer": peer,
+            }
             options = [f"--{name}-urls=http://{address}" for name, address in urls.items()]
-            options += [f"--name=n{i}", f"--data-dir={directory}/n{i}", f"--initial-cluster={cluster}", "--log-level=error"]
+            options += [
+                f"--name=n{i}",
+                f"--data-dir={directory}/n{i}",
+                f"--initial-cluster={cluster}",
+                "--log-level=error",
+            ]
             start(stack, [program, *options], directory / "log")
         yield partial(find, clients, leads)
 
@@ -159,10 +177,17 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
             data.mkdir()
             (data / "myid").write_text(f"{i}\n")
             lines = ["tickTime=2000", "initLimit=10", "syncLimit=5", f"dataDir={data}", f"clientPort={ports[i]}"]
-            lines += ["clientPortAddress=127.0.0.1", "maxClientCnxns=0", "admin.enableServer=false", "4lw.commands.whitelist=srvr"]
+            lines += [
+                "clientPortAddress=127.0.0.1",
+                "maxClientCnxns=0",
+                "admin.enableServer=false",
+                "4lw.commands.whitelist=srvr",
+            ]
             (data / "zoo.cfg").write_text("\n".join([*lines, *members]) + "\n")
             start(stack, [*command, str(data / "zoo.cfg")], directory / "log")
-        yield partial(find, [f"127.0.0.1:{port}" for port in ports[:3]], lambda address: "Mode: leader" in ask(address, b"srvr"))
+        yield partial(
+            find, [f"127.0.0.1:{port}" for port in ports[:3]], lambda address: "Mode: leader" in ask(address, b"srvr")
+        )
 
 
 SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {

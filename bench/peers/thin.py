@@ -99,7 +99,9 @@ class ZooKeeper:
 
     def acquire(self, name: bytes) -> bytes:
         world = struct.pack(">iii5si6s", 1, 31, 5, b"world", 6, b"anyone")
-        return frame(struct.pack(">iii", 1, 1, len(name) + 1) + b"/" + name + struct.pack(">i", 0) + world + struct.pack(">i", 1))
+        return frame(
+            struct.pack(">iii", 1, 1, len(name) + 1) + b"/" + name + struct.pack(">i", 0) + world + struct.pack(">i", 1)
+        )
 
     def release(self, name: bytes) -> bytes:
         return frame(struct.pack(">iii", 2, 2, len(name) + 1) + b"/" + name + struct.pack(">i", -1))
@@ -126,9 +128,15 @@ class Etcd:
     def __init__(self, connection: socket.socket) -> None:
         self._stream = -1
         # The window: so large that it is never used up.
-        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + self._part(4, 0, b"") + self._part(8, 0, struct.pack(">I", 1 << 30), 0))
+        connection.sendall(
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+            + self._part(4, 0, b"")
+            + self._part(8, 0, struct.pack(">I", 1 << 30), 0)
+        )
         self._lease = int.from_bytes(os.urandom(4), "big") + 1
-        connection.sendall(self._call(b"/etcdserverpb.Lease/LeaseGrant", field(1, LEASE_MS // 1000) + field(2, self._lease)))
+        connection.sendall(
+            self._call(b"/etcdserverpb.Lease/LeaseGrant", field(1, LEASE_MS // 1000) + field(2, self._lease))
+        )
         data = b""
         while not self._granted(data):
             data += connection.recv(65536)
@@ -139,7 +147,12 @@ class Etcd:
 
     def _call(self, path: bytes, message: bytes) -> bytes:
         self._stream += 2
-        head = b"\x83\x86\x04" + bytes([len(path)]) + path + b"\x01\x09127.0.0.1\x0f\x10\x10application/grpc\x00\x02te\x08trailers"
+        head = (
+            b"\x83\x86\x04"
+            + bytes([len(path)])
+            + path
+            + b"\x01\x09127.0.0.1\x0f\x10\x10application/grpc\x00\x02te\x08trailers"
+        )
         return self._part(1, 4, head, self._stream) + self._part(0, 1, b"\0" + frame(message), self._stream)
 
     def acquire(self, name: bytes) -> bytes:
@@ -181,8 +194,12 @@ def measure(system: str, address: str, connections: int, seconds: float) -> dict
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             wire: Wire = kind(connection)
             name = os.urandom(6).hex().encode() + NUMBER
-            lines[connection.fileno()] = f"{connection.fileno()} {wire.acquire(name).hex()} {wire.release(name).hex()}\n"
-        done = subprocess.run(command, input="".join(lines.values()), pass_fds=list(lines), capture_output=True, text=True, check=False)
+            lines[connection.fileno()] = (
+                f"{connection.fileno()} {wire.acquire(name).hex()} {wire.release(name).hex()}\n"
+            )
+        done = subprocess.run(
+            command, input="".join(lines.values()), pass_fds=list(lines), capture_output=True, text=True, check=False
+        )
     check(done.returncode == 0, done.stderr.encode())
     figures: dict[str, float] = json.loads(done.stdout)
     return figures

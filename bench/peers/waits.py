@@ -1,6 +1,6 @@
 """How long a waiter waits for a lock: after its holder has released it, and after its holder was killed.
 
-    python -m bench.peers.waits SYSTEM ADDRESS release|kill SECONDS
+python -m bench.peers.waits SYSTEM ADDRESS release|kill SECONDS
 """
 
 from __future__ import annotations
@@ -68,7 +68,9 @@ def main(system: str, address: str, kind: str, last: str) -> None:
             sys.stdin.read()
     else:
         name = os.urandom(6).hex()
-        took = after_kill(system, address, name) if kind == "kill" else after_release(system, address, name, float(last))
+        took = (
+            after_kill(system, address, name) if kind == "kill" else after_release(system, address, name, float(last))
+        )
         os.write(1, json.dumps({"per_s": 1 / took, "p50_us": took * 1e6}).encode())
     # The clients' own threads and connections are of no interest any more.
     os._exit(0)

@@ -49,7 +49,11 @@ def main() -> None:
 
         with tenure.connect(NODES) as coordinator:
             options = tenure.ElectionOptions(lease_time=LEASE_S)
-            run(apscheduler.BlockingScheduler(coordinator=coordinator, leader_options=options, timezone="UTC"), work, "jobs.sqlite")
+            run(
+                apscheduler.BlockingScheduler(coordinator=coordinator, leader_options=options, timezone="UTC"),
+                work,
+                "jobs.sqlite",
+            )
 
 
 if __name__ == "__main__":

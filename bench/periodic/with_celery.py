@@ -15,7 +15,12 @@ from bench.periodic.jobs import JOBS, LEASE_S, REDIS, TURN_S, first, started, wr
 
 app = Celery("kills", broker=REDIS)
 app.conf.beat_schedule = {
-    f"job-{job}": {"task": "work", "args": (job,), "schedule": TURN_S, "last_run_at": first(job) - timedelta(seconds=TURN_S)}
+    f"job-{job}": {
+        "task": "work",
+        "args": (job,),
+        "schedule": TURN_S,
+        "last_run_at": first(job) - timedelta(seconds=TURN_S),
+    }
     for job in range(JOBS)
 }
 # Beat alone saves its schedule every three minutes, and after a kill sends again what it sent since. So let it save after each task.

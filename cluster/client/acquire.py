@@ -300,7 +300,9 @@ class AcquireRequest(Request):
         stale = False
         late_s = dispatcher.clock() - base
         for name, (token, slot, remaining_ms, revoked) in zip(spec.names, granted, strict=True):
-            lease = LeaseState(self._held, name, self._acq_id, token, slot, spec.node_id, spec.lease_ms, spec.auto_extend)
+            lease = LeaseState(
+                self._held, name, self._acq_id, token, slot, spec.node_id, spec.lease_ms, spec.auto_extend
+            )
             lease.own_deadline = local_deadline(base, remaining_ms)
             lease.free_early = spec.free_early
             if spec.auto_extend and not self._in_session:
@@ -346,7 +348,9 @@ class AcquireRequest(Request):
             return
         self.phase = Phase.WAITING
         now = self._dispatcher.clock()
-        if self._missed() or any(lease.reason == LossReason.NOT_HELD or lease.deadline() <= now for lease in self._leases):
+        if self._missed() or any(
+            lease.reason == LossReason.NOT_HELD or lease.deadline() <= now for lease in self._leases
+        ):
             # A lease ended before its holder got it. Acquire again under the same id, which returns the leases that are still held.
             self.unknown = True
             self._ask()

@@ -127,7 +127,9 @@ class RaftBackend(Backend):
         self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
         dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations)
-        super().__init__(dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown)
+        super().__init__(
+            dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
+        )
 
     def let_others_watch(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
         """Let the processes of this machine notice at once when this one dies. Call this before the first request.
@@ -220,21 +222,27 @@ class RaftBackend(Backend):
 
     # Candidates.
 
-    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+    def register_candidate(
+        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
+    ) -> Call[bool]:
         # Not ``new_id``: all clients can read this.
         unique = (self.dispatcher.entropy(ID_BYTES),) if only_if_absent else ()
         return self.request(register(name, encoded(info, *unique), ttl_ms, only_if_absent=only_if_absent), timeout_s)
 
     def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
         frame = (int(Op.CANDIDATE_UNREGISTER), name, node_id)
-        return self.request(Operation(f"unregister a candidate for {name.decode()!r}", frame, nothing, changes=True), timeout_s)
+        return self.request(
+            Operation(f"unregister a candidate for {name.decode()!r}", frame, nothing, changes=True), timeout_s
+        )
 
     def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
         return KeepCandidateRequest(self.dispatcher, self.registrations, name, encoded(info), ttl_ms, timeout_s)
 
     def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
         shown, frame = name.decode(), (int(Op.CANDIDATES), name)
-        return self.request(Operation(f"candidates for {shown!r}", frame, lambda reply: read_look(shown, reply).view), timeout_s)
+        return self.request(
+            Operation(f"candidates for {shown!r}", frame, lambda reply: read_look(shown, reply).view), timeout_s
+        )
 
     def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> ElectedAcquire:
         return ElectedAcquire(self.sessions, self.registrations, spec, strategy, claim_ms, timeout_s)

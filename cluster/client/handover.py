@@ -60,7 +60,13 @@ class HandOverRequest(CallerRequest):
     """Gives a lease to the acquisition id ``new_id``. If the caller does not learn that it worked, the client undoes it."""
 
     def __init__(
-        self, dispatcher: Dispatcher, held: HeldLeases, lease: ExportedLease, new_id: bytes, lease_ms: int, timeout_s: float
+        self,
+        dispatcher: Dispatcher,
+        held: HeldLeases,
+        lease: ExportedLease,
+        new_id: bytes,
+        lease_ms: int,
+        timeout_s: float,
     ) -> None:
         super().__init__(dispatcher, timeout_s)
         self._held = held
@@ -74,7 +80,9 @@ class HandOverRequest(CallerRequest):
 
     def on_deadline(self, unknown: bool) -> float | None:
         trouble = self._dispatcher.trouble_of(self)
-        self.finish(None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=True))
+        self.finish(
+            None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=True)
+        )
         self.undo()
         return None
 
@@ -97,9 +105,18 @@ class HandOverRequest(CallerRequest):
 class ExportRequest(HandOverRequest):
     """``Lease.export``. The caller gets the text."""
 
-    def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float
+    ) -> None:
         own = ExportedLease(
-            lease.name, lease.acq_id, lease.token, lease.slot, lease.node_id, lease.lease_ms, lease.auto_extend, lease.free_early
+            lease.name,
+            lease.acq_id,
+            lease.token,
+            lease.slot,
+            lease.node_id,
+            lease.lease_ms,
+            lease.auto_extend,
+            lease.free_early,
         )
         super().__init__(dispatcher, held, own, dispatcher.entropy(ID_BYTES), lease_ms, timeout_s)
         self._state = lease
@@ -138,7 +155,9 @@ class ResumeRequest(HandOverRequest):
     """``Coordinator.resume``. The caller gets the lease."""
 
     def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: ExportedLease, timeout_s: float) -> None:
-        super().__init__(dispatcher, held, lease, dispatcher.new_id(anonymous=not lease.free_early), lease.lease_ms, timeout_s)
+        super().__init__(
+            dispatcher, held, lease, dispatcher.new_id(anonymous=not lease.free_early), lease.lease_ms, timeout_s
+        )
         self._state: LeaseState | None = None
         self._refused = False
 

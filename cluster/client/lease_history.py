@@ -31,7 +31,9 @@ class HistoryListing:
         self.done = False
 
     def next_page(self) -> Operation[tuple[list[LeaseEvent | WatchGap], int]]:
-        return Operation("history", (int(Op.EVENTS), self._name, self._seen, False), lambda reply: read_page(reply, self._seen))
+        return Operation(
+            "history", (int(Op.EVENTS), self._name, self._seen, False), lambda reply: read_page(reply, self._seen)
+        )
 
     def take(self, page: tuple[Sequence[LeaseEvent | WatchGap], int]) -> None:
         events, last = page

@@ -153,7 +153,9 @@ class ExtendRequest(CallerRequest):
 
     urgent = True
 
-    def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float
+    ) -> None:
         super().__init__(dispatcher, timeout_s)
         self._held = held
         self._lease = lease
@@ -224,7 +226,13 @@ class ReleaseRequest(CallerRequest):
     """
 
     def __init__(
-        self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, until: float, outcome: Outcome, timeout_s: float
+        self,
+        dispatcher: Dispatcher,
+        held: HeldLeases,
+        lease: LeaseState,
+        until: float,
+        outcome: Outcome,
+        timeout_s: float,
     ) -> None:
         super().__init__(dispatcher, timeout_s)
         self._held = held
@@ -280,7 +288,9 @@ class ReleaseRequest(CallerRequest):
         until = self._dispatcher.expiry(lease.longest_ms)
         if self.waiter is None:
             return until if lease.session is not None and lease.session.renewing else None
-        logger.warning("lease.release_unconfirmed name=%s token=%d; goes on in the background", lease.shown, lease.token)
+        logger.warning(
+            "lease.release_unconfirmed name=%s token=%d; goes on in the background", lease.shown, lease.token
+        )
         super().on_deadline(unknown)
         self._dispatcher.extend(self, until)
         return until

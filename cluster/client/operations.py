@@ -47,7 +47,9 @@ class CallerRequest(Request):
 
     def on_deadline(self, unknown: bool) -> float | None:
         trouble = self._dispatcher.trouble_of(self)
-        self.finish(None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=False))
+        self.finish(
+            None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=False)
+        )
         return None
 
     def on_stopped(self) -> None:
@@ -109,7 +111,9 @@ MEMBERS: Final = Operation("members", (int(Op.MEMBERS),), member_infos)
 
 def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation[LeaderGroupState]:
     shown = name.decode()
-    return Operation(f"state of {shown!r}", (int(Op.STATE), name, consistent), lambda reply: group_state(shown, reply, wall()))
+    return Operation(
+        f"state of {shown!r}", (int(Op.STATE), name, consistent), lambda reply: group_state(shown, reply, wall())
+    )
 
 
 def revoke(name: bytes, slot: int | None, token: int | None, force: bool) -> Operation[int]:

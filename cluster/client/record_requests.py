@@ -79,5 +79,12 @@ def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
         return version > 0 if value is None else Record(value, version, replies.number(reply, 2) or None)
 
     verb, code, values = ("delete", Op.RECORD_DELETE, ()) if value is None else ("put", Op.RECORD_PUT, (value,))
-    frame = (int(code), dispatcher.new_id(), key, *values, *((b"", 0) if lease is None else lease.key), expected_version)
+    frame = (
+        int(code),
+        dispatcher.new_id(),
+        key,
+        *values,
+        *((b"", 0) if lease is None else lease.key),
+        expected_version,
+    )
     return Operation(f"{verb} {key.decode()!r}", frame, result, changes=True, request=WriteRequest)

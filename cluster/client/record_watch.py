@@ -95,7 +95,9 @@ class RecordFeed:
         if self._listing is not None:
             operation = self._listing.next_page()
             return WatchRequest(self._dispatcher, watch_id, operation.frame, operation.read)
-        return WatchRequest(self._dispatcher, watch_id, (int(Op.RECORD_WATCH), watch_id, self._prefix, self._seen), _changes)
+        return WatchRequest(
+            self._dispatcher, watch_id, (int(Op.RECORD_WATCH), watch_id, self._prefix, self._seen), _changes
+        )
 
     def take(self) -> RecordItem | None:
         while self._page:
@@ -135,6 +137,7 @@ class RecordFeed:
 def _changes(reply: Reply) -> tuple[int, int, list[RecordItem]]:
     """From which version to which, and the changes."""
     items: list[RecordItem] = [
-        (row[1].decode("ascii"), None) if len(row) == _GONE else _item(row[1], row[0], row[2], row[3]) for row in reply[3]
+        (row[1].decode("ascii"), None) if len(row) == _GONE else _item(row[1], row[0], row[2], row[3])
+        for row in reply[3]
     ]
     return replies.number(reply, 1), replies.number(reply, 2), items

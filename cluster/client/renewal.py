@@ -287,7 +287,9 @@ class Session:
         self._timer = None
         self._renewal = RenewSessionRequest(self)
         # The dispatcher repeats the request, across connections and raft leaders, until no lease is left to be saved.
-        self._dispatcher.submit(self._renewal, max(self._horizon(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE))
+        self._dispatcher.submit(
+            self._renewal, max(self._horizon(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE)
+        )
 
     def _horizon(self) -> float:
         return max([self.deadline, *(lease.own_deadline for lease in list(self.leases))])
@@ -362,7 +364,9 @@ class Session:
     def _arm_loss(self) -> None:
         if self._loss_timer is None and self.leases:
             self._loss_at = self._loss_due()
-            self._loss_timer = self._dispatcher.call_later(max(0.0, self._loss_at - self._dispatcher.clock()), self._look)
+            self._loss_timer = self._dispatcher.call_later(
+                max(0.0, self._loss_at - self._dispatcher.clock()), self._look
+            )
 
     def _loss_due(self) -> float:
         """The earliest time at which a lease can be over. While the session lives, that is its deadline, without a look at each lease."""

@@ -15,7 +15,9 @@ ASK_AGAIN = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
-_REFUSED_HINT = "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
+_REFUSED_HINT = (
+    "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
+)
 # Hints for limits of the raft leader that need another remedy than asking for less at once.
 _REACHED_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": "use fewer lease times with auto_extend: each has a session of its own, until it runs out",
@@ -118,7 +120,9 @@ def unanswered(
     """
     why = f" ({trouble.text})" if trouble.text else ""
     if applied_unknown:
-        hint = "the client is undoing it in the background; try again" if undone else "try again: the same call settles it"
+        hint = (
+            "the client is undoing it in the background; try again" if undone else "try again: the same call settles it"
+        )
         error = Indeterminate(f"{about}: it may have happened, no answer came within {timeout_s:g} s{why}", hint)
         return _answered(error) if trouble.reached else error
     if trouble.kind is not None:
@@ -137,7 +141,9 @@ _READ_IT = "read the record to see; a version that you expect makes a second wri
 
 
 def forgotten(about: str) -> Indeterminate:
-    return Indeterminate(f"{about}: it may have happened, and so many writes followed that the cluster does not remember", _READ_IT)
+    return Indeterminate(
+        f"{about}: it may have happened, and so many writes followed that the cluster does not remember", _READ_IT
+    )
 
 
 def unwritten(about: str, timeout_s: float, trouble: Trouble, *, applied_unknown: bool) -> CoordinationError:

@@ -32,7 +32,12 @@ class Row:
     @classmethod
     def read(cls, fields: Sequence[Any]) -> Row:
         """Raises ValueError if the fields are malformed."""
-        if len(fields) < 11 or type(fields[0]) is not bytes or type(fields[3]) is not bytes or type(fields[10]) is not bytes:
+        if (
+            len(fields) < 11
+            or type(fields[0]) is not bytes
+            or type(fields[3]) is not bytes
+            or type(fields[10]) is not bytes
+        ):
             raise ValueError("not a row")
         numbers = (*fields[1:3], *fields[4:10])
         if not all(type(number) is int for number in numbers):
@@ -40,7 +45,17 @@ class Row:
         name, slot, token, node_id, remaining_ms, age_ms, lease_ms, max_leaders, session, flags, metadata = fields[:11]
         shown = node_id.decode("utf-8", "replace")
         return cls(
-            name.decode("ascii"), slot, token, shown, remaining_ms, age_ms, lease_ms, max_leaders, session, flags, metadata
+            name.decode("ascii"),
+            slot,
+            token,
+            shown,
+            remaining_ms,
+            age_ms,
+            lease_ms,
+            max_leaders,
+            session,
+            flags,
+            metadata,
         )
 
     @property

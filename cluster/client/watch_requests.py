@@ -29,7 +29,9 @@ class WatchRequest(Request):
     changes = False
     waits = True
 
-    def __init__(self, dispatcher: Dispatcher, watch_id: bytes, frame: Sequence[Any], read: Callable[[Reply], Any]) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, watch_id: bytes, frame: Sequence[Any], read: Callable[[Reply], Any]
+    ) -> None:
         self._dispatcher = dispatcher
         self._id = watch_id
         self._frame = frame

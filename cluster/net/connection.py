@@ -208,7 +208,9 @@ class SharedConnection(Receiver):
 def shared(env: Env, hello: Hello, plain: SocketConnection) -> Connection:
     """Return a connection that callers' threads may use by themselves. With TLS, and on some systems, it is ``plain`` itself."""
     try:
-        return plain if plain.transport.is_closing() or plain.plain_socket is None else SharedConnection(env, hello, plain)
+        return (
+            plain if plain.transport.is_closing() or plain.plain_socket is None else SharedConnection(env, hello, plain)
+        )
     except OSError:
         return plain
 
@@ -333,7 +335,9 @@ def _failure(address: Address, pending: HandshakeStream, refused: Refused | None
         return ConnectionResetError(f"{address}, during the handshake: {pending.reason}")
     if refused.code == "busy":
         return ConnectionRefusedError(f"{address}: {refused.text}")
-    logger.warning("handshake.refused address=%s code=%s reason=%s hint=%s", address, refused.code, refused.text, refused.hint)
+    logger.warning(
+        "handshake.refused address=%s code=%s reason=%s hint=%s", address, refused.code, refused.text, refused.hint
+    )
     return refused.error()
 
 

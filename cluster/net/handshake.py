@@ -55,13 +55,19 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "dialer-lacks-secret": (AuthenticationError, "give the same secret to both sides"),
     "acceptor-lacks-secret": (AuthenticationError, "give the same secret to both sides"),
     "secret": (AuthenticationError, "give the same secret to both sides; a secret for one role does not serve another"),
-    "tls": (AuthenticationError, "give both sides TLS, with certificates of the same authority (--tls-cert, --tls-key, --tls-ca)"),
+    "tls": (
+        AuthenticationError,
+        "give both sides TLS, with certificates of the same authority (--tls-cert, --tls-key, --tls-ca)",
+    ),
     "certificate": (AuthenticationError, "issue each node a certificate that names the host of its address"),
     "cluster": (AuthenticationError, "check the addresses: the two belong to different clusters"),
     "duplicate": (AuthenticationError, "give each node its own address, and list each address once"),
     "identity": (AuthenticationError, "list each node under the address that it advertises"),
     "member": (AuthenticationError, "give all nodes the same peers, each under the address that it advertises"),
-    "removed": (AuthenticationError, "this node was removed from its raft group: to add it again, give it an empty data directory"),
+    "removed": (
+        AuthenticationError,
+        "this node was removed from its raft group: to add it again, give it an empty data directory",
+    ),
     "redundant": (ProtocolError, "nothing to do: the other connection of the two nodes is used"),
     "busy": (ProtocolError, "try again later, or raise the limit"),
 }
@@ -126,7 +132,9 @@ def _is_level(value: object) -> bool:
     return type(value) is int and FIRST_FORMAT_LEVEL <= value <= FORMAT_LEVEL_MAX
 
 
-def _fault(node_id: object, cluster_id: object, incarnation: object, nonce: object, info: object, level: object, role: str) -> str | None:
+def _fault(
+    node_id: object, cluster_id: object, incarnation: object, nonce: object, info: object, level: object, role: str
+) -> str | None:
     """Return the first invalid field, or None."""
     if not _is_node_id(node_id, least=1 if role == "peer" else 0):
         return f"node id (printable text of at most {NODE_ID_MAX_BYTES} bytes)"
@@ -256,9 +264,13 @@ class DialerHandshake:
 
     def _check_proof(self, node_id: str, proof: bytes, shared: bytes) -> None:
         if self._secret is None and proof:
-            raise Refused("dialer-lacks-secret", f"node {node_id} requires a secret, and {self._hello.node_id} has none")
+            raise Refused(
+                "dialer-lacks-secret", f"node {node_id} requires a secret, and {self._hello.node_id} has none"
+            )
         if self._secret is not None and not proof:
-            raise Refused("acceptor-lacks-secret", f"{self._hello.node_id} requires a secret, and node {node_id} has none")
+            raise Refused(
+                "acceptor-lacks-secret", f"{self._hello.node_id} requires a secret, and node {node_id} has none"
+            )
         if not hmac.compare_digest(proof, prove(self._secret, _ACCEPTOR_LABEL, shared)):
             raise Refused("secret", _differ(self._hello, node_id))
 
@@ -339,7 +351,9 @@ class AcceptorHandshake:
         if role == "peer" and node_id == self._own.node_id:
             raise Refused("duplicate", f"node id {node_id} is this node's own")
         if not self._secrets.named(role):
-            raise Refused("role-closed", f"node {self._own.node_id} has no secret for the role {role}, and accepts nobody in it")
+            raise Refused(
+                "role-closed", f"node {self._own.node_id} has no secret for the role {role}, and accepts nobody in it"
+            )
         self._secret = self._secrets.of_role(role)
         self.other = Hello(role, node_id, incarnation, cluster_id, level=level)
         # Keep a stranger's info encoded: as objects it takes sixty times the memory. A client's is not needed.
@@ -353,7 +367,9 @@ class AcceptorHandshake:
             raise Refused("protocol", "the proof is not a message of this protocol")
         mac = message[0]
         if self._secret is None and mac:
-            raise Refused("acceptor-lacks-secret", f"{other.node_id} has a secret, and node {self._own.node_id} has none")
+            raise Refused(
+                "acceptor-lacks-secret", f"{other.node_id} has a secret, and node {self._own.node_id} has none"
+            )
         if self._secret is not None and not mac:
             raise Refused("dialer-lacks-secret", f"node {self._own.node_id} has a secret, and {other.node_id} has none")
         if not hmac.compare_digest(mac, prove(self._secret, _DIALER_LABEL, self._shared)):

@@ -87,7 +87,11 @@ class HandshakeStream(Stream):
             return
         accepts = isinstance(self.handshake, AcceptorHandshake)
         who = self.handshake.own_id
-        text = f"node {who} requires TLS, and the other side speaks without it" if accepts and plain else f"{who}: {reason}"
+        text = (
+            f"node {who} requires TLS, and the other side speaks without it"
+            if accepts and plain
+            else f"{who}: {reason}"
+        )
         self.refuse(Refused("tls", text, tell=accepts and plain))
 
     def data_received(self, data: bytes) -> None:

@@ -18,7 +18,10 @@ PROBE_TIMEOUT_S: Final = 1.0
 logger = logging.getLogger(__name__)
 
 _HINTS: Final = {
-    errno.EADDRINUSE: ("the port is in use", "another node or an old process has it; end it, or choose another --listen"),
+    errno.EADDRINUSE: (
+        "the port is in use",
+        "another node or an old process has it; end it, or choose another --listen",
+    ),
     errno.EADDRNOTAVAIL: (
         "it is not an address of this machine",
         "listen on one that is, and give the others' way to it in advertise= or --advertise",

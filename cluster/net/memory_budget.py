@@ -58,7 +58,9 @@ class MemoryBudget:
         closed = 0
         for owner in sorted(self._notes, key=lambda owner: self._notes[owner], reverse=True):
             self.forget(owner)
-            owner.shed(f"the connections of this node use {total} bytes of {self._what} together, more than {self._limit}")
+            owner.shed(
+                f"the connections of this node use {total} bytes of {self._what} together, more than {self._limit}"
+            )
             closed += 1
             if self._total <= self._limit - self._limit // 4:
                 break

@@ -57,9 +57,7 @@ class PeerStream(PeerTraffic, Stream):
         since: ``env.clock()`` at the end of the handshake.
     """
 
-    def __init__(
-        self, env: Env, hello: Hello, sink: FrameSink, on_ended: Callable[[PeerStream, str], None]
-    ) -> None:
+    def __init__(self, env: Env, hello: Hello, sink: FrameSink, on_ended: Callable[[PeerStream, str], None]) -> None:
         Stream.__init__(self, env, PEER_OUTPUT_BUFFER_MAX_BYTES)
         PeerTraffic.__init__(self, env.clock, hello.node_id, sink, PEER_FRAME_MAX_BYTES)
         self.hello = hello
@@ -140,7 +138,9 @@ class Mesh(FrameSink):
         return frozenset(peer for peer, stream in self._live.items() if stream.reason is None)
 
     def refusals(self) -> dict[str, CoordinationError]:
-        return {peer: refused.error() for peer, link in self._links.items() if (refused := link.dialer.refused) is not None}
+        return {
+            peer: refused.error() for peer, link in self._links.items() if (refused := link.dialer.refused) is not None
+        }
 
     def add_peer(self, peer: str) -> None:
         """Dial a peer and accept its connections. A known peer and this node's own id change nothing. Raises UsageError."""

@@ -83,7 +83,9 @@ class Scrape(asyncio.Protocol):
             self.transport.abort()
         elif b"\r\n\r\n" in self._request:
             method, _, rest = self._request.partition(b" ")
-            status, text = self._page.answer(rest.split(b" ", 1)[0].split(b"?", 1)[0] if method in (b"GET", b"HEAD") else b"")
+            status, text = self._page.answer(
+                rest.split(b" ", 1)[0].split(b"?", 1)[0] if method in (b"GET", b"HEAD") else b""
+            )
             body = text.encode()
             head = (
                 f"HTTP/1.1 {status}\r\n"

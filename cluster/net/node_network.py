@@ -75,16 +75,22 @@ class NodeNetwork(Mesh):
         """Listen, then dial the peers. Raises UsageError, and leaves nothing open, if an address or this node's hello is invalid."""
         own = self.own_hello()
         if own.node_id != self.node_id:
-            raise UsageError(f"node id {own.node_id} is not the advertised address {self.node_id}", "make them the same")
+            raise UsageError(
+                f"node id {own.node_id} is not the advertised address {self.node_id}", "make them the same"
+            )
         self._handshake()
         if self._secrets and self._secrets.shortest() < SECRET_MIN_BYTES:
             logger.warning("secret.short node=%s hint=whoever connects may guess it, use more bytes", self.node_id)
         if self._secrets and self._tls is None and not all(address.is_loopback for address in self._listen):
-            logger.warning("wire.open node=%s hint=the secret protects the handshake, not the wire; TLS does both", self.node_id)
+            logger.warning(
+                "wire.open node=%s hint=the secret protects the handshake, not the wire; TLS does both", self.node_id
+            )
         try:
             for address in self._listen:
                 arrival = functools.partial(self._arrival, address)
-                self._listeners.append(await open_listener(self._env, address, arrival, self._pending_handshakes.make_room))
+                self._listeners.append(
+                    await open_listener(self._env, address, arrival, self._pending_handshakes.make_room)
+                )
         except BaseException:
             self.close()
             raise
@@ -159,4 +165,11 @@ class NodeNetwork(Mesh):
             logger.debug("handshake.redundant who=%s", name)
         else:
             level = logging.WARNING if self._log_throttle.is_news((refused.code, name)) else logging.DEBUG
-            logger.log(level, "handshake.refused who=%s code=%s reason=%s hint=%s", name, refused.code, refused.text, refused.hint)
+            logger.log(
+                level,
+                "handshake.refused who=%s code=%s reason=%s hint=%s",
+                name,
+                refused.code,
+                refused.text,
+                refused.hint,
+            )

@@ -106,7 +106,8 @@ def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Sec
     """
     if len(data) > SECRETS_FILE_MAX_BYTES:
         raise UsageError(
-            f"{where} has more than {SECRETS_FILE_MAX_BYTES} bytes", f"keep {', '.join(ROLES)}, one line each, and shorten its comments"
+            f"{where} has more than {SECRETS_FILE_MAX_BYTES} bytes",
+            f"keep {', '.join(ROLES)}, one line each, and shorten its comments",
         )
     text = _as_text(data)
     if text is None:

@@ -68,7 +68,11 @@ def _set_mark() -> int:
         return 0  # Somebody uses this limit.
     free = next((part for part in _PARTS if not inherited >> part & ((1 << _PART_BITS) - 1)), None)
     # Below three others this process shares the mark of the last one. So it seems to run for as long as that one.
-    mark = inherited if free is None else inherited | (1 + int.from_bytes(os.urandom(4), "big") % ((1 << _PART_BITS) - 1)) << free
+    mark = (
+        inherited
+        if free is None
+        else inherited | (1 + int.from_bytes(os.urandom(4), "big") % ((1 << _PART_BITS) - 1)) << free
+    )
     try:
         resource.setrlimit(_LIMIT, (mark, most))
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -127,7 +131,11 @@ def left_running(mark: int, origin: Origin) -> int | None:
             try:
                 parent, started = _parent_and_start(process)
                 young = started >= origin.started
-                if young and _may_descend(process, mark, adopted=parent in origin.ancestors) and not _has_ended(process):
+                if (
+                    young
+                    and _may_descend(process, mark, adopted=parent in origin.ancestors)
+                    and not _has_ended(process)
+                ):
                     return process
                 # A parent that is not cleared yet may end, and leave this process as an orphan.
                 if not young or parent in cleared:
@@ -184,7 +192,9 @@ class Neighbour:
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
         self.process: int
-        self.process, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        self.process, user, _ = _CREDENTIALS.unpack(
+            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        )
         if user != os.geteuid():
             raise PermissionError(f"process {self.process} belongs to user {user}")
         self.clients: dict[bytes, None] = {}

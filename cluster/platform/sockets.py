@@ -241,7 +241,9 @@ class SocketListener:
             news = self._loop.time() - self._logged_at >= LOG_AGAIN_S
             self._level = logging.WARNING if news else logging.DEBUG
             self._logged_at = self._loop.time() if news else self._logged_at
-            logger.log(self._level, "listener.paused address=%s retry_s=%g reason=%s", self.address, ACCEPT_RETRY_S, error)
+            logger.log(
+                self._level, "listener.paused address=%s retry_s=%g reason=%s", self.address, ACCEPT_RETRY_S, error
+            )
         self._loop.remove_reader(listening)
         self._retries[listening] = self._loop.call_later(self._retry_s, self._resume, listening)
 

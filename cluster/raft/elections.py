@@ -151,7 +151,9 @@ class Elections(ElectionsFields):
             voters = self._members.voters
             # The greatest id goes first, as in ``_give_way``.
             before = sum(other.connected and other.id > self._runtime.node_id for other in voters)
-            spread = (config.election_max_s - config.election_min_s) * (FIRST_TURN + QUICK_SPREAD * before / max(1, len(voters)))
+            spread = (config.election_max_s - config.election_min_s) * (
+                FIRST_TURN + QUICK_SPREAD * before / max(1, len(voters))
+            )
             silence_s = 0.0 if self._leader_ended() else config.election_min_s
             soonest = max(self.heard_at + silence_s, self._clock()) + spread
             self._engine.election_deadline = min(self._engine.election_deadline, soonest)
@@ -252,7 +254,11 @@ class Elections(ElectionsFields):
             self._runtime.send(peer.id, m.encode(m.PRE_GRANT, own_term, round_))
             if (last_term, last_index, peer.id) > (*self._log.last, self._runtime.node_id):
                 self._give_way()
-        elif self._asked_round == self._round and (last_term, last_index) < self._log.last and peer.id not in self._grants:
+        elif (
+            self._asked_round == self._round
+            and (last_term, last_index) < self._log.last
+            and peer.id not in self._grants
+        ):
             # The peer cannot win. It may have ignored this node's question because it still had a leader, and now it has none.
             self._send_question(peer)
 

@@ -45,7 +45,13 @@ class Replication(ReplicationFields):
     """
 
     def __init__(
-        self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, stamps: SendingClock, snapshots: SnapshotSender
+        self,
+        runtime: Runtime,
+        engine: PysyncobjEngine,
+        log: RaftLog,
+        members: Members,
+        stamps: SendingClock,
+        snapshots: SnapshotSender,
     ) -> None:
         self._runtime = runtime
         self._engine = engine
@@ -196,7 +202,10 @@ class Replication(ReplicationFields):
                 # The snapshot is still being read. The follower will find that the logs do not agree, and that there is a leader.
                 last_term, last = self._log.last
                 peer.sent_at = self._stamps.now()
-                self._send(peer.id, m.append_frame(self._engine.term, peer.sent_at, last, last_term, self._log.commit_index, ()))
+                self._send(
+                    peer.id,
+                    m.append_frame(self._engine.term, peer.sent_at, last, last_term, self._log.commit_index, ()),
+                )
 
     # hazard: checkquorum
     def lost_majority(self, now: float) -> bool:
@@ -224,7 +233,9 @@ class Replication(ReplicationFields):
         """Send what the peer lacks. What it acknowledged over an earlier connection does not count any more."""
         silence_ms = hello.info.get("silence_ms")
         if isinstance(silence_ms, int) and silence_ms / 1000.0 < self.silence_s:
-            logger.warning("raft.timeouts_differ node=%s peer=%s theirs_ms=%d", self._runtime.node_id, peer.id, silence_ms)
+            logger.warning(
+                "raft.timeouts_differ node=%s peer=%s theirs_ms=%d", self._runtime.node_id, peer.id, silence_ms
+            )
             self.silence_s = max(0.0, silence_ms / 1000.0)
         if self.leads and peer in self._members.followers:
             if peer.next > self._journal[-1][1]:
@@ -256,7 +267,9 @@ class Replication(ReplicationFields):
         """The follower needs entries that are only on disk. Read those of one append."""
         if not peer.loading:
             peer.loading = True
-            self._journal.load(peer.next, APPEND_MAX_ENTRIES, APPEND_MAX_BYTES, partial(self._runtime.guard, self._loaded, peer))
+            self._journal.load(
+                peer.next, APPEND_MAX_ENTRIES, APPEND_MAX_BYTES, partial(self._runtime.guard, self._loaded, peer)
+            )
 
     def _loaded(self, peer: Peer, entries: list[Entry], error: BaseException | None) -> None:
         peer.loading = False
@@ -264,7 +277,11 @@ class Replication(ReplicationFields):
             self._runtime.stop(f"the journal of this node cannot be read: {error}")
         elif self.leads and peer in self._members.followers:
             # They are committed, so they are right in any term. But the follower may need others by now.
-            if peer.open and peer.next == entries[0][1] > self._log.first and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX:
+            if (
+                peer.open
+                and peer.next == entries[0][1] > self._log.first
+                and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX
+            ):
                 self.send_append(peer, [(term, command) for command, _, term in entries])
             self.replicate(peer)
 
@@ -283,7 +300,9 @@ class Replication(ReplicationFields):
     def send_append(self, peer: Peer, entries: list[tuple[int, bytes]] | tuple[()]) -> None:
         prev, log = peer.next - 1, self._log
         now = self._stamps.now()
-        frame = m.append_frame(self._engine.term, now, prev, self._journal[prev - log.first][2], log.commit_index, entries)
+        frame = m.append_frame(
+            self._engine.term, now, prev, self._journal[prev - log.first][2], log.commit_index, entries
+        )
         if entries:
             peer.next += len(entries)
             peer.in_flight.append(peer.next - 1)

@@ -61,8 +61,12 @@ class LeaderTransfer(LeaderTransferFields):
         elif not leads:
             settled(UNSURE)
         elif not self.start(to, settled):
-            hint = "the new leader must be connected and up to date, and no other transfer may be running; try again soon"
-            settled(refused(f"{to} cannot take over now" if to else "no other member can take over now", hint, again=True))
+            hint = (
+                "the new leader must be connected and up to date, and no other transfer may be running; try again soon"
+            )
+            settled(
+                refused(f"{to} cannot take over now" if to else "no other member can take over now", hint, again=True)
+            )
 
     def start(self, to: str | None, settled: Settled | None = None) -> bool:
         """Transfer leadership to ``to``, or to the member that is furthest if None. ``settled`` is called when it has ended.
@@ -129,9 +133,14 @@ class LeaderTransfer(LeaderTransferFields):
         able = [
             peer
             for peer in self._members.voters
-            if peer.voter and peer.connected and now - peer.connected_at >= patience_s and last - peer.match <= SUCCESSOR_LAG_MAX
+            if peer.voter
+            and peer.connected
+            and now - peer.connected_at >= patience_s
+            and last - peer.match <= SUCCESSOR_LAG_MAX
         ]
         if able:
-            logger.error("raft.disk_behind node=%s bytes=%d hint=its disk hangs or is too slow", self._runtime.node_id, behind)
+            logger.error(
+                "raft.disk_behind node=%s bytes=%d hint=its disk hangs or is too slow", self._runtime.node_id, behind
+            )
             self._attempts += 1
             self.start(max(able, key=lambda peer: (peer.match, peer.id)).id)

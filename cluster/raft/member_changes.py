@@ -141,7 +141,9 @@ class MemberChanges(MemberChangesFields):
                 hint = "start it with an empty data directory, and try again"
                 return refused(f"{name} was removed a moment ago and may not know it yet", hint, again=True)
             if len(names) >= MEMBERS_MAX:
-                return refused(f"there are already {len(names)} members, the most that a raft group can have", "remove one first")
+                return refused(
+                    f"there are already {len(names)} members, the most that a raft group can have", "remove one first"
+                )
             return None
         if name not in names:
             return refused(f"{name} is not a member", f"the members are {', '.join(names)}")
@@ -155,7 +157,9 @@ class MemberChanges(MemberChangesFields):
         """A majority of the new members must answer now. Otherwise the change would be the last entry that is ever committed."""
         since = self._runtime.clock() - self._runtime.config.election_max_s
         peers = self._members.peers
-        silent = [name for name in names if name != self._me and not (peers[name].voter and peers[name].answered >= since)]
+        silent = [
+            name for name in names if name != self._me and not (peers[name].voter and peers[name].answered >= since)
+        ]
         if len(names) - len(silent) > len(names) // 2:
             return None
         return refused(
@@ -226,7 +230,9 @@ class MemberChanges(MemberChangesFields):
         if hello is None:
             return False
         twins = [
-            each.id for each in self._members.voters if each.connected and each.hello and each.hello.incarnation == hello.incarnation
+            each.id
+            for each in self._members.voters
+            if each.connected and each.hello and each.hello.incarnation == hello.incarnation
         ]
         if twins:
             text = f"{newcomer.id} has a copy of the data directory of {twins[0]}"
@@ -263,7 +269,11 @@ class MemberChanges(MemberChangesFields):
         if change is None:
             return
         logger.info(
-            "raft.change_ended node=%s member=%s outcome=%s text=%s", self._me, change.node_id, outcome.kind, outcome.text or "-"
+            "raft.change_ended node=%s member=%s outcome=%s text=%s",
+            self._me,
+            change.node_id,
+            outcome.kind,
+            outcome.text or "-",
         )
         if self._members.others.get(change.node_id) == JOINING:
             self._members.set_other(change.node_id, None)

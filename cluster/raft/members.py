@@ -158,7 +158,11 @@ class Members(MembersFields):
         old, self.lists = self.lists[-1], [*self.lists, new]
         if new.names != old.names:
             logger.info(
-                "raft.members node=%s index=%d members=%s before=%s", self._me, index, ",".join(new.names), ",".join(old.names)
+                "raft.members node=%s index=%d members=%s before=%s",
+                self._me,
+                index,
+                ",".join(new.names),
+                ",".join(old.names),
             )
             self.update()
 

@@ -60,7 +60,13 @@ class Membership:
     """See the module's docstring."""
 
     def __init__(
-        self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, elections: Elections, leader: Replication
+        self,
+        runtime: Runtime,
+        engine: PysyncobjEngine,
+        log: RaftLog,
+        members: Members,
+        elections: Elections,
+        leader: Replication,
     ) -> None:
         self._runtime = runtime
         self._me = runtime.node_id
@@ -141,7 +147,12 @@ class Membership:
                 if wall_clock.can_be(now):
                     walls.append(now)
                 else:
-                    logger.warning("raft.wall_clock node=%s peer=%s wall_ms=%d is ignored because it is impossible", self._me, peer.id, now)
+                    logger.warning(
+                        "raft.wall_clock node=%s peer=%s wall_ms=%d is ignored because it is impossible",
+                        self._me,
+                        peer.id,
+                        now,
+                    )
         return max(walls)
 
     def what_is_missing(self) -> str:
@@ -150,7 +161,9 @@ class Membership:
         unreached = [peer.id for peer in members.voters if not peer.connected]
         blank = [peer.id for peer in members.voters if peer.connected and self._has_lost_its_data(peer.hello)]
         if len(members.names) - len(blank) >= members.majority:
-            hint = "a majority of the members must run and reach each other; if it is lost for good, see 'recover --help'"
+            hint = (
+                "a majority of the members must run and reach each other; if it is lost for good, see 'recover --help'"
+            )
         elif self._runtime.config.ephemeral:
             hint = "a majority has restarted and kept nothing: stop all nodes, then start them"
         else:
@@ -159,7 +172,11 @@ class Membership:
 
     def _has_lost_its_data(self, other: Hello | None) -> bool:
         """According to its handshake. It cannot have caught up since, because there is no leader."""
-        return other is not None and other.info.get("joined") is not True and self._meta.formed.get(other.node_id) != other.incarnation
+        return (
+            other is not None
+            and other.info.get("joined") is not True
+            and self._meta.formed.get(other.node_id) != other.incarnation
+        )
 
     # Forming a group.
 
@@ -244,8 +261,17 @@ class Membership:
         # A restored group begins with a later entry: its operator decides which of the two is over.
         begun = joined and self._log.first == 1 and meta.formed.get(me) == meta.incarnation
         # The other group has a leader without the members of this one, which are fewer than half of its own.
-        goes_on = other.info.get("led") is True and len(self._members.names) * 2 < len(theirs) and other.cluster_id != meta.cluster_id
-        if begun and other.cluster_id and (goes_on or not meta.cluster_id) and meta.formed.get(other.node_id) != other.incarnation:
+        goes_on = (
+            other.info.get("led") is True
+            and len(self._members.names) * 2 < len(theirs)
+            and other.cluster_id != meta.cluster_id
+        )
+        if (
+            begun
+            and other.cluster_id
+            and (goes_on or not meta.cluster_id)
+            and meta.formed.get(other.node_id) != other.incarnation
+        ):
             meta.save(cluster_id=GIVEN_UP, joined=False, formed={})
             self._runtime.stop(f"{_BEGAN_ANEW.format(me)}: {other.node_id} belongs to that one; {_BEGIN_EMPTY}")
 
@@ -323,7 +349,9 @@ class Membership:
             mine = ", ".join(config.members)
             return "member", f"node {other.node_id} has the members {', '.join(theirs):.300}, and {me} has {mine:.300}"
         # Copies of a directory from before there was a group may have formed it together, one of them before the other.
-        together = meta.formed.get(other.node_id) == other.incarnation if members.joined else self._has_formed_with_this(other)
+        together = (
+            meta.formed.get(other.node_id) == other.incarnation if members.joined else self._has_formed_with_this(other)
+        )
         if other.incarnation == meta.incarnation and other.node_id != me and not together:
             # Its own promises are forgotten.
             text = f"nodes {other.node_id} and {me} have copies of one data directory: start whichever got the copy with an empty one"

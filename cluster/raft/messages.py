@@ -47,4 +47,3 @@ SENT: Final = 2
 
 def encode(*message: Any) -> bytes:
     return pack(message)
-

@@ -339,7 +339,10 @@ class RaftNode:
 
     def _report_missing_leader(self, now: float) -> None:
         """Log what keeps the members from electing a leader, once in each time without one."""
-        if now - self._led_at > LEADERLESS_ROUNDS * self._runtime.config.election_max_s and self._reported_since != self._led_at:
+        if (
+            now - self._led_at > LEADERLESS_ROUNDS * self._runtime.config.election_max_s
+            and self._reported_since != self._led_at
+        ):
             self._reported_since = self._led_at
             missing = self._membership.what_is_missing()
             logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._led_at, missing)
@@ -385,7 +388,11 @@ class RaftNode:
                 }
             )
         since = self._runtime.clock() - config.election_max_s
-        has_quorum = members.majority_answered(since) if leading else self.leader is not None and self._elections.heard_at > since
+        has_quorum = (
+            members.majority_answered(since)
+            if leading
+            else self.leader is not None and self._elections.heard_at > since
+        )
         return {
             "node_id": self.node_id,
             "role": role,
@@ -412,22 +419,24 @@ class RaftNode:
         }
 
 
-COMPILED: Final = Reference({
-    RaftNode: ("_on_frame", "_receive", "_follower_answered", "_entries_applied"),
-    Runtime: ("guard",),
-    MessageFilter: ("is_of_this_connection", "shows_later_term", "is_of_this_term"),
-    Members: ("acknowledges",),
-    Replication: ("propose", "append", "_keep", "_sync", "_synced", "on_ack", "_acknowledged", "_commit"),
-    FollowerLog: ("on_append", "hear_leader", "acknowledge", "answer", "learn_commit", "_committed_here"),
-    RaftLog: ("apply", "_apply_command"),
-    Peer: ("matches",),
-    SendingClock: ("now",),
-    Journal: ("add", "flush", "sync"),
-    SegmentLog: ("append", "flush", "sync", "_start_group", "_group_done", "_drop"),
-    Membership: ("join_if_admitted",),
-    LeaderTransfer: ("answered",),
-    MemberChanges: ("go_on",),
-    Compaction: ("compact_if_due",),
-    SnapshotReceiver: ("drop_superfluous",),
-})
+COMPILED: Final = Reference(
+    {
+        RaftNode: ("_on_frame", "_receive", "_follower_answered", "_entries_applied"),
+        Runtime: ("guard",),
+        MessageFilter: ("is_of_this_connection", "shows_later_term", "is_of_this_term"),
+        Members: ("acknowledges",),
+        Replication: ("propose", "append", "_keep", "_sync", "_synced", "on_ack", "_acknowledged", "_commit"),
+        FollowerLog: ("on_append", "hear_leader", "acknowledge", "answer", "learn_commit", "_committed_here"),
+        RaftLog: ("apply", "_apply_command"),
+        Peer: ("matches",),
+        SendingClock: ("now",),
+        Journal: ("add", "flush", "sync"),
+        SegmentLog: ("append", "flush", "sync", "_start_group", "_group_done", "_drop"),
+        Membership: ("join_if_admitted",),
+        LeaderTransfer: ("answered",),
+        MemberChanges: ("go_on",),
+        Compaction: ("compact_if_due",),
+        SnapshotReceiver: ("drop_superfluous",),
+    }
+)
 """Functions that ``FastPath`` also contains, for the usual entry."""

@@ -70,7 +70,9 @@ def check(version: str, syncobj: Any) -> None:
     missing = set(STATE.values()) - set(syncobj.__init__.__code__.co_names)
     missing |= {name for name in (*CALLED.values(), *REPLACED.values()) if not callable(getattr(syncobj, name, None))}
     if missing:
-        raise ImportError(f"pysyncobj {version} lacks {sorted(missing)}: this is not the release from the package index")
+        raise ImportError(
+            f"pysyncobj {version} lacks {sorted(missing)}: this is not the release from the package index"
+        )
 
 
 check(_installed, _module.SyncObj)
@@ -186,7 +188,12 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
     voters: set[Member]
 
     def __init__(
-        self, events: EngineEvents, node_id: str, journal: Any, clock: Callable[[], float], election_s: tuple[float, float]
+        self,
+        events: EngineEvents,
+        node_id: str,
+        journal: Any,
+        clock: Callable[[], float],
+        election_s: tuple[float, float],
     ) -> None:
         self._events = events
         self._journal = journal
@@ -264,4 +271,3 @@ for _ours, _theirs in (*STATE.items(), *REPLACED.items()):
     setattr(PysyncobjEngine, _theirs, getattr(PysyncobjEngine, _ours))
 for _ours, _theirs in CALLED.items():
     setattr(PysyncobjEngine, _ours, getattr(_module.SyncObj, _theirs))
-

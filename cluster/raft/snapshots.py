@@ -56,7 +56,9 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     journal, newest = runtime.journal, runtime.storage.snapshots.latest()
     if newest is None:
         if len(journal) and journal[0][1] != 1:
-            raise StorageDamaged("journal", 0, f"it begins at index {journal[0][1]}, and there is no snapshot of the entries before")
+            raise StorageDamaged(
+                "journal", 0, f"it begins at index {journal[0][1]}, and there is no snapshot of the entries before"
+            )
         return 1, None
     index, term, data = newest
     try:
@@ -80,7 +82,9 @@ def _join(journal: Journal, index: int, term: int) -> None:
         return
     if first > index:
         raise StorageDamaged("journal", 0, f"it begins at index {first}, and the snapshot ends at {index}")
-    logger.warning("raft.log_replaced first=%d last=%d snapshot=%d the log ends before the snapshot", first, last, index)
+    logger.warning(
+        "raft.log_replaced first=%d last=%d snapshot=%d the log ends before the snapshot", first, last, index
+    )
     journal.reset([(b"", index, term)])
 
 
@@ -90,7 +94,9 @@ class SnapshotSender:
     Index, term, size and checksum identify a snapshot, so a transfer continues after a lost connection, also under another leader.
     """
 
-    def __init__(self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, stamps: SendingClock) -> None:
+    def __init__(
+        self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, stamps: SendingClock
+    ) -> None:
         self._runtime = runtime
         self._engine = engine
         self._log = log
@@ -112,7 +118,11 @@ class SnapshotSender:
         peer.next = outgoing.index + 1
         peer.transfer = Transfer(outgoing)
         logger.info(
-            "raft.snapshot_send node=%s to=%s index=%d bytes=%d", self._runtime.node_id, peer.id, outgoing.index, len(outgoing.data)
+            "raft.snapshot_send node=%s to=%s index=%d bytes=%d",
+            self._runtime.node_id,
+            peer.id,
+            outgoing.index,
+            len(outgoing.data),
         )
         self.ask(peer)
 
@@ -137,7 +147,9 @@ class SnapshotSender:
             # Most likely a newer one replaced it meanwhile.
             logger.warning("raft.snapshot_unread node=%s error=%s", self._runtime.node_id, error)
         elif read[0] is None:
-            self._runtime.stop(f"the log begins at index {self._log.first}, and there is no snapshot of the entries before")
+            self._runtime.stop(
+                f"the log begins at index {self._log.first}, and there is no snapshot of the entries before"
+            )
         elif self._engine.role == LEADER:
             self._outgoing = read[0]
             for peer in self._members.followers:
@@ -198,7 +210,11 @@ class SnapshotSender:
 
     def release_unused(self) -> None:
         """Free the snapshot when no follower needs it."""
-        if self._outgoing is not None and not self._loading and all(peer.transfer is None for peer in self._members.followers):
+        if (
+            self._outgoing is not None
+            and not self._loading
+            and all(peer.transfer is None for peer in self._members.followers)
+        ):
             self._outgoing = None
 
     def stop(self) -> None:
@@ -326,7 +342,9 @@ class SnapshotReceiver(SnapshotReceiverFields):
     and heartbeats are answered.
     """
 
-    def __init__(self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, follower: FollowerLog) -> None:
+    def __init__(
+        self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members, follower: FollowerLog
+    ) -> None:
         self._runtime = runtime
         self._engine = engine
         self._log = log
@@ -402,7 +420,11 @@ class SnapshotReceiver(SnapshotReceiverFields):
             return
         log.applied_index = log.commit_index = log.installing = index
         logger.info(
-            "raft.snapshot_installed node=%s index=%d term=%d bytes=%d", self._runtime.node_id, index, identity.term, identity.size
+            "raft.snapshot_installed node=%s index=%d term=%d bytes=%d",
+            self._runtime.node_id,
+            index,
+            identity.term,
+            identity.size,
         )
         done = partial(self._runtime.guard, self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
         self._runtime.storage.snapshots.save(index, identity.term, data, done)
@@ -417,7 +439,9 @@ class SnapshotReceiver(SnapshotReceiverFields):
             Whether the snapshot is now the state.
         """
         if zlib.crc32(data) != identity.crc:
-            logger.error("raft.snapshot_damaged node=%s index=%d it will be sent again", self._runtime.node_id, identity.index)
+            logger.error(
+                "raft.snapshot_damaged node=%s index=%d it will be sent again", self._runtime.node_id, identity.index
+            )
             return False
         try:
             content = decode_snapshot(data)

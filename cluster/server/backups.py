@@ -32,7 +32,9 @@ class Backups:
         describe: the log's status: node id, applied index, term, members, and whether the state is ``abreast`` of the log.
     """
 
-    def __init__(self, env: Env, freeze: Callable[[], Callable[[], Content]], describe: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self, env: Env, freeze: Callable[[], Callable[[], Content]], describe: Callable[[], dict[str, Any]]
+    ) -> None:
         self._env = env
         self._freeze = freeze
         self._describe = describe
@@ -66,13 +68,27 @@ class Backups:
         self._data, self._waiting = None, reply
         # The status also lists nodes that are joining or leaving.
         members = tuple(
-            sorted(str(member["node_id"]) for member in status["members"] if member["role"] in ("leader", "follower", "candidate"))
+            sorted(
+                str(member["node_id"])
+                for member in status["members"]
+                if member["role"] in ("leader", "follower", "candidate")
+            )
         )
         made: list[bytes] = []
 
         def work() -> None:
             made.append(
-                encode(Backup(backup_id, made_ms, status["node_id"], status["applied_index"], status["term"], members, frozen()[:]))
+                encode(
+                    Backup(
+                        backup_id,
+                        made_ms,
+                        status["node_id"],
+                        status["applied_index"],
+                        status["term"],
+                        members,
+                        frozen()[:],
+                    )
+                )
             )
 
         made_ms = int(self._env.wall() * 1000)

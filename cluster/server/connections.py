@@ -105,7 +105,9 @@ class ClientConnection(ClientConnectionFields):
             self._unread.append(data)
             self._unread_bytes += len(data)
             if self._unread_bytes > INPUT_BUFFER_MAX_BYTES:
-                self.connection.close(f"more than {INPUT_BUFFER_MAX_BYTES} bytes wait to be read: the client sends too fast")
+                self.connection.close(
+                    f"more than {INPUT_BUFFER_MAX_BYTES} bytes wait to be read: the client sends too fast"
+                )
         else:
             self._feed(data)
             if self._frames:

@@ -13,7 +13,12 @@ from tenure.core.values import Outcome
 
 # Of the newest events, at each look: some 3,000 batches.
 LOOK_BACK_MAX_BYTES: Final = 1 << 20
-_REASONS: Final = {Event.EXPIRED: "expired", Event.REVOKED: "revoked", Event.FREED: "revoked", Event.ABANDONED: "abandoned"}
+_REASONS: Final = {
+    Event.EXPIRED: "expired",
+    Event.REVOKED: "revoked",
+    Event.FREED: "revoked",
+    Event.ABANDONED: "abandoned",
+}
 
 
 class Holder(NamedTuple):
@@ -73,4 +78,6 @@ class Holders:
             shown = self._names.get(name)
             # The first reason counts: the holder of a revoked lease releases it afterwards.
             if reason and shown and (shown not in self._previous or self._previous[shown].token != token):
-                self._previous[shown] = Holder(node_id.decode("utf-8", "replace"), slot, token, wall_ms and round(wall_ms / 1000), reason)
+                self._previous[shown] = Holder(
+                    node_id.decode("utf-8", "replace"), slot, token, wall_ms and round(wall_ms / 1000), reason
+                )

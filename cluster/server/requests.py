@@ -55,7 +55,12 @@ class RequestHandler(RequestHandlerFields):
     """
 
     def __init__(
-        self, context: ServerContext, waits: WaitHandler, watches: WatchHandler, record_watches: WatchHandler, backups: Backups
+        self,
+        context: ServerContext,
+        waits: WaitHandler,
+        watches: WatchHandler,
+        record_watches: WatchHandler,
+        backups: Backups,
     ) -> None:
         self._env: Env = context.env
         self._context = context
@@ -146,7 +151,9 @@ class RequestHandler(RequestHandlerFields):
             return self._revoke(client, rid, operation)
         if code in GROUP_OPS:
             hello, number = client.connection.hello, client.number
-            return change_group(context.log, hello.role, hello.node_id, operation, lambda reply: context.reply(number, rid, reply))
+            return change_group(
+                context.log, hello.role, hello.node_id, operation, lambda reply: context.reply(number, rid, reply)
+            )
         return self._propose(client, rid, operation)
 
     def _propose(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:

@@ -88,7 +88,9 @@ class Server(ServerFields, ServerContext):
         level, epoch, stamp = header_of(command)
         if level > FORMAT_LEVEL or self.table.level > FORMAT_LEVEL:
             newer = max(level, self.table.level)
-            raise CoordinationError(f"the raft group uses batch format level {newer}, this node knows {FORMAT_LEVEL}: upgrade it")
+            raise CoordinationError(
+                f"the raft group uses batch format level {newer}, this node knows {FORMAT_LEVEL}: upgrade it"
+            )
         before = self.table.epoch
         started = self.env.clock()
         answers, events = self.table.apply(command)
@@ -169,7 +171,9 @@ class Server(ServerFields, ServerContext):
             self.batcher.submit(init, self._initialised)
         self._level_raiser.check()
         self.batcher.open(epoch)
-        logger.info("epoch.open epoch=%d leases=%d cluster_time_ms=%d", epoch, self.table.lease_count, self.table.time_ms)
+        logger.info(
+            "epoch.open epoch=%d leases=%d cluster_time_ms=%d", epoch, self.table.lease_count, self.table.time_ms
+        )
         self.connections.broadcast(replies.push(int(Push.LEADER), epoch, self.log.node_id))
         self._arm_sweep()
 
@@ -186,7 +190,9 @@ class Server(ServerFields, ServerContext):
             cluster_id, next_token = fields
             if self.table.grants_from > self.table.time_ms:
                 wait_ms = self.table.grants_from - self.table.time_ms
-                logger.warning("cluster.restored wait_ms=%d nothing is granted before: old holders may still run", wait_ms)
+                logger.warning(
+                    "cluster.restored wait_ms=%d nothing is granted before: old holders may still run", wait_ms
+                )
             logger.info("cluster.formed cluster_id=%s next_token=%d", cluster_id.hex(), next_token)
         elif status not in _STOPPED_SERVING:
             # Without INIT the tokens would start at 1 again.
@@ -247,7 +253,11 @@ class Server(ServerFields, ServerContext):
                 return
             self._sweep_timer.cancel()
         self._sweep_ms = deadline
-        pause_s = SWEEP_AGAIN_S if deadline <= self.table.time_ms else max(SWEEP_INTERVAL_S, self.cluster_clock.delay_s(deadline))
+        pause_s = (
+            SWEEP_AGAIN_S
+            if deadline <= self.table.time_ms
+            else max(SWEEP_INTERVAL_S, self.cluster_clock.delay_s(deadline))
+        )
         self._sweep_timer = self.env.call_later(pause_s, self._sweep)
 
     def _sweep(self) -> None:
@@ -320,14 +330,16 @@ class Server(ServerFields, ServerContext):
         self.connections.close("this node stops")
 
 
-COMPILED: Final = Reference({
-    Server: ("apply", "_keep_events", "_learn_cluster_id", "_answer", "_arm_sweep"),
-    Batcher: ("applied", "_pace", "_hand_out", "_go_on", "kick", "_seal"),
-    ClientConnection: ("received", "_feed", "_fed", "_note_size"),
-    ClusterClock: ("applied", "stamp"),
-    EventHistory: ("add",),
-    ClientConnections: ("write",),
-    EpochClock: ("compare",),
-    WatchHandler: ("events_added",),
-})
+COMPILED: Final = Reference(
+    {
+        Server: ("apply", "_keep_events", "_learn_cluster_id", "_answer", "_arm_sweep"),
+        Batcher: ("applied", "_pace", "_hand_out", "_go_on", "kick", "_seal"),
+        ClientConnection: ("received", "_feed", "_fed", "_note_size"),
+        ClusterClock: ("applied", "stamp"),
+        EventHistory: ("add",),
+        ClientConnections: ("write",),
+        EpochClock: ("compare",),
+        WatchHandler: ("events_added",),
+    }
+)
 """Functions that ``FastBatches`` also contains, for the usual batch."""

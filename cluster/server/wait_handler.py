@@ -60,7 +60,9 @@ class WaitHandler:
         # The table refuses a limit that is out of range. Until then it must fit into the table's queries.
         limit = min(given["max_leaders"], MAX_LEADERS_MAX)
         client_id = client.connection.hello.incarnation
-        waiter = Waiter(client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=given["node_id"])
+        waiter = Waiter(
+            client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=given["node_id"]
+        )
         self.queues.arrive(waiter)
         overloaded = None if waiter.proposed else self._after_flight(lambda: self._find_older_copy(waiter))
         if overloaded is not None:
@@ -79,7 +81,9 @@ class WaitHandler:
         self._under_way[acq_id] += 1
         self._context.batcher.submit(operation, decided)
 
-    def _repeat_grant(self, number: int, rid: int, acq_id: bytes, operation: bytes, *, waits: bool = False) -> bytes | None:
+    def _repeat_grant(
+        self, number: int, rid: int, acq_id: bytes, operation: bytes, *, waits: bool = False
+    ) -> bytes | None:
         """Have the table repeat the grant of a lease that is held. ``waits``: if it has ended meanwhile, the client should ask again."""
         if not self._context.batcher.queue.takes(False):
             return replies.overloaded("REQUESTS_QUEUED_MAX")
@@ -173,7 +177,11 @@ class WaitHandler:
         If the client has no other connection here, nothing of it is queued or under way, and all its later requests come after this. So
         the grant can be undone at once. Otherwise the client asks again with the same id, or abandons the lease.
         """
-        if waiter.client_id and not self._context.connections.has_client(waiter.client_id) and self._context.batcher.serving:
+        if (
+            waiter.client_id
+            and not self._context.connections.has_client(waiter.client_id)
+            and self._context.batcher.serving
+        ):
             for name in waiter.names:
                 self._context.batcher.submit(pack([int(Op.ABANDON), waiter.acq_id, name]), lambda reply: None)
 

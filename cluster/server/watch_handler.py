@@ -45,7 +45,9 @@ def _encode(page: Page) -> bytes:
 class WatchHandler(WatchHandlerFields):
     """Answers through ``reply(connection number, request number, reply)``."""
 
-    def __init__(self, env: Env, events: EventHistory | RecordChanges, reply: Callable[[int, int, bytes], None]) -> None:
+    def __init__(
+        self, env: Env, events: EventHistory | RecordChanges, reply: Callable[[int, int, bytes], None]
+    ) -> None:
         self._env = env
         self._events = events
         self._reply = reply
@@ -61,7 +63,9 @@ class WatchHandler(WatchHandlerFields):
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def watch(self, number: int, rid: int, watch_id: bytes, prefix: bytes, after: int | None, extended: bool) -> bytes | None:
+    def watch(
+        self, number: int, rid: int, watch_id: bytes, prefix: bytes, after: int | None, extended: bool
+    ) -> bytes | None:
         """The reply, or None if it comes later."""
         events = self._events
         if after is None:

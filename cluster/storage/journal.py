@@ -73,7 +73,9 @@ class Journal(JournalFields):
         on_error: called once, on the loop, with the error that made the journal or the meta file unusable.
     """
 
-    def __init__(self, log: SegmentLog | MemoryLog, meta: Meta, entries: Sequence[Entry] = (), starts: Sequence[int] = ()) -> None:
+    def __init__(
+        self, log: SegmentLog | MemoryLog, meta: Meta, entries: Sequence[Entry] = (), starts: Sequence[int] = ()
+    ) -> None:
         self._log = log
         self._meta = meta
         self._entries = list(entries)
@@ -103,7 +105,11 @@ class Journal(JournalFields):
             return self._entries[pos]
         at = range(len(self))[pos]
         if isinstance(at, range):
-            return self._entries[at.start - old : at.stop - old : at.step] if old <= at.start <= at.stop else [self[each] for each in at]
+            return (
+                self._entries[at.start - old : at.stop - old : at.step]
+                if old <= at.start <= at.stop
+                else [self[each] for each in at]
+            )
         return self._entries[at - old] if at >= old else (b"", self.loaded_from - old + at, self._old_terms[at])
 
     def command_sizes(self, count: int) -> list[int]:
@@ -194,7 +200,13 @@ class Journal(JournalFields):
         sizes = self._old_sizes[old]
         self._old_bytes -= sum(sizes) + r.RECORD_BYTES * len(sizes)
         self.loaded_bytes -= sum(map(_size, self._entries[loaded]))
-        del self._old_terms[old], self._old_sizes[old], self._old_starts[old], self._entries[loaded], self._starts[loaded]
+        del (
+            self._old_terms[old],
+            self._old_sizes[old],
+            self._old_starts[old],
+            self._entries[loaded],
+            self._starts[loaded],
+        )
         self._kept = [entry for entry in self._kept if self._old_terms and entry[1] >= self[0][1]]
 
     # Old entries.
@@ -229,7 +241,9 @@ class Journal(JournalFields):
         self._old_bytes += size
         self.loaded_bytes -= size
 
-    def load(self, index: int, count: int, full_bytes: int, done: Callable[[list[Entry], BaseException | None], None]) -> None:
+    def load(
+        self, index: int, count: int, full_bytes: int, done: Callable[[list[Entry], BaseException | None], None]
+    ) -> None:
         """Read old entries from ``index`` on: at most ``count``, and only until their commands reach ``full_bytes``. They stay old.
 
         ``done`` gets them on the loop, or an OSError or StorageDamaged.
@@ -239,7 +253,9 @@ class Journal(JournalFields):
         sums = list(accumulate(self._old_sizes[pos : pos + count]))
         starts = self._old_starts[pos : pos + min(len(sums), bisect_left(sums, full_bytes) + 1)]
         # The entries of a reset share one record.
-        later = (each[at] for each in (self._old_starts, self._starts) if (at := bisect_right(each, starts[-1])) < len(each))
+        later = (
+            each[at] for each in (self._old_starts, self._starts) if (at := bisect_right(each, starts[-1])) < len(each)
+        )
         self._log.read(index, starts, next(later, self._log.settled), done)
 
     # Durability.

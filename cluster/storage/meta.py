@@ -118,9 +118,9 @@ def write(disk: Disk, data: bytes) -> None:
 
 
 def encode(state: PersistentState) -> bytes:
-    parts = [_NUMBERS.pack(
-            state.term, state.no_vote_through, state.member_since, state.joined, state.voted_for is not None
-        )]
+    parts = [
+        _NUMBERS.pack(state.term, state.no_vote_through, state.member_since, state.joined, state.voted_for is not None)
+    ]
     texts = [(state.voted_for or "").encode(), state.incarnation, state.cluster_id]
     for node_id, incarnation in sorted(state.formed.items()):
         texts += [node_id.encode(), incarnation]

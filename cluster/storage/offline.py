@@ -55,7 +55,9 @@ def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: 
         with guarded(directory):
             if disk.listdir():
                 text = f"data directory {directory!r} is not empty"
-                raise UsageError(text, "Name a directory that is empty or does not exist; what is in this one may still be needed")
+                raise UsageError(
+                    text, "Name a directory that is empty or does not exist; what is in this one may still be needed"
+                )
             _fill(env, disk, state, snapshot)
     finally:
         disk.close()

@@ -246,7 +246,9 @@ class SegmentLog(SegmentLogFields):
 
     # Reading.
 
-    def read(self, index: int, starts: Sequence[int], end: int, done: Callable[[list[Entry], BaseException | None], None]) -> None:
+    def read(
+        self, index: int, starts: Sequence[int], end: int, done: Callable[[list[Entry], BaseException | None], None]
+    ) -> None:
         """Read the entries from ``index`` on whose settled records begin at ``starts`` and end by ``end``, as far as one segment has them.
 
         The disk thread also removes segments, so it cannot do so in between.
@@ -263,9 +265,19 @@ class SegmentLog(SegmentLogFields):
             for start in dict.fromkeys(start for start in starts if start < starts[0] + size):
                 record = r.decode_record(shifted, data, start - starts[0], len(data))
                 if record is None:
-                    raise StorageDamaged(segment.name, r.offset_of(header, start), "this is not the record that was written")
-                found = r.decode_entries(record.data) if record.kind == r.RESET else [(record.data, record.index, record.term)]
-                entries.extend(entry for entry in found if 0 <= entry[1] - index < len(starts) and starts[entry[1] - index] == start)
+                    raise StorageDamaged(
+                        segment.name, r.offset_of(header, start), "this is not the record that was written"
+                    )
+                found = (
+                    r.decode_entries(record.data)
+                    if record.kind == r.RESET
+                    else [(record.data, record.index, record.term)]
+                )
+                entries.extend(
+                    entry
+                    for entry in found
+                    if 0 <= entry[1] - index < len(starts) and starts[entry[1] - index] == start
+                )
 
         self._work.submit(work, partial(done, entries))
 

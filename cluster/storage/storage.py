@@ -33,7 +33,9 @@ logger = logging.getLogger(__name__)
 class Storage:
     """What one node remembers. Use it on the loop's thread."""
 
-    def __init__(self, meta: Meta, journal: Journal, snapshots: FileSnapshots | MemorySnapshots, shut: Callable[[], bool]) -> None:
+    def __init__(
+        self, meta: Meta, journal: Journal, snapshots: FileSnapshots | MemorySnapshots, shut: Callable[[], bool]
+    ) -> None:
         self.meta = meta
         self.journal = journal
         self.snapshots = snapshots

@@ -33,7 +33,9 @@ def is_applied():
 def work():
     with tenure.connect() as coordinator:
         # After a kill the next replica waits until the lease is over. Without these options that takes up to a minute.
-        gate = tenure.recipes.MigrationGate(coordinator, tenure.ElectionOptions(lease_time=2, wait_time=60, auto_extend=True))
+        gate = tenure.recipes.MigrationGate(
+            coordinator, tenure.ElectionOptions(lease_time=2, wait_time=60, auto_extend=True)
+        )
         outcome = gate.run("prices-in-cents", migrate, is_applied)
     if not outcome.applied:
         raise SystemExit(f"not migrated: {outcome}")

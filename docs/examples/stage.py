@@ -58,7 +58,11 @@ class Workers:
 
 @contextmanager
 def three_workers(schema):
-    with tempfile.TemporaryDirectory() as home, NodeGroup(home, size=1) as group, open(f"{home}/workers.log", "w+") as log:
+    with (
+        tempfile.TemporaryDirectory() as home,
+        NodeGroup(home, size=1) as group,
+        open(f"{home}/workers.log", "w+") as log,
+    ):
         os.environ.update(TENURE_CONNECT=group.endpoints, EXAMPLE_DATABASE=f"{home}/shop.db")
         with database() as connection, closing(Workers(log)) as workers:
             connection.executescript("PRAGMA journal_mode = WAL;" + schema)

@@ -28,7 +28,9 @@ def work():
     def aggregate(tenant):
         sql(ADD_NEXT_SALE, tenant, tenure.assert_leader().token, os.getpid())
 
-    tenure.serve(coordinator, tenure.recipes.Supervisor(coordinator, tenants, aggregate, spread=True, refresh=0.2, pause=0.05))
+    tenure.serve(
+        coordinator, tenure.recipes.Supervisor(coordinator, tenants, aggregate, spread=True, refresh=0.2, pause=0.05)
+    )
 
 
 def sell(tenant, times):

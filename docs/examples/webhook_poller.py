@@ -56,7 +56,12 @@ class Receiver(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         if self.path == "/shop":
-            sql("INSERT OR IGNORE INTO received VALUES (?, ?, ?)", self.headers["Idempotency-Key"], body, int(self.headers["Sender"]))
+            sql(
+                "INSERT OR IGNORE INTO received VALUES (?, ?, ?)",
+                self.headers["Idempotency-Key"],
+                body,
+                int(self.headers["Sender"]),
+            )
             time.sleep(0.1)
         self.send_response(204 if self.path == "/shop" else 404)
         self.end_headers()
@@ -70,7 +75,11 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 def show():
-    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server, three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
+    with (
+        ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server,
+        three_workers(SCHEMA) as workers,
+        tenure.connect() as coordinator,
+    ):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         insert, site = "INSERT INTO webhooks (url, body) VALUES (?, ?)", f"http://127.0.0.1:{server.server_port}"
         # Your program inserts each row in the transaction that makes the order.

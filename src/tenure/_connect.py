@@ -32,7 +32,9 @@ def names_nodes(target: object) -> bool:
     if lookup.is_url(target) or target.strip() == "local":
         return False
     if "unix:" not in target and re.search("[@=]|://", target):
-        raise UsageError("the target is neither host:port nor a URL", "give a URL such as postgresql://user:password@host/database")
+        raise UsageError(
+            "the target is neither host:port nor a URL", "give a URL such as postgresql://user:password@host/database"
+        )
     return True
 
 
@@ -73,12 +75,16 @@ def connect(
     """
     by_environment = target is None
     if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
-        raise UsageError("TENURE_CONNECT is not set", "set it, or give connect the addresses of the nodes or the URL of a store")
+        raise UsageError(
+            "TENURE_CONNECT is not set", "set it, or give connect the addresses of the nodes or the URL of a store"
+        )
     if isinstance(target, str) and lookup.is_url(target):
         from tenure.stores import connect as stores
 
         if secret is not None or tls is not None:
-            raise UsageError("secret and tls are for raft nodes", "a store takes its credentials and TLS settings from its URL")
+            raise UsageError(
+                "secret and tls are for raft nodes", "a store takes its credentials and TLS settings from its URL"
+            )
         return stores.connect(lookup.find(target, namespace), arguments.timeout_s(timeout), wait)
     if not names_nodes(target):
         from tenure.cluster.embedded import local

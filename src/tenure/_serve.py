@@ -84,13 +84,21 @@ class _Steps:
         is_latch = isinstance(thing, (LeaderLatch, AsyncLeaderLatch))
         close = getattr(thing, "close", None)
         if isinstance(thing, type) or not callable(close) or (self._name and not is_latch):
-            raise UsageError(f"serve cannot run {type(given).__name__}", 'give jobs, schedules, supervisors, or (latch, "name")')
+            raise UsageError(
+                f"serve cannot run {type(given).__name__}", 'give jobs, schedules, supervisors, or (latch, "name")'
+            )
         if is_latch and not self._name and not getattr(thing, "started", False):
-            raise UsageError("serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first')
+            raise UsageError(
+                "serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first'
+            )
         if getattr(thing, "_started_in", None) not in (None, this_process()):
-            raise UsageError(f"this {type(thing).__name__} runs in the parent of this process", "start it after the fork, not before")
+            raise UsageError(
+                f"this {type(thing).__name__} runs in the parent of this process", "start it after the fork, not before"
+            )
         if getattr(thing, "closed", False) is True:
-            raise UsageError(f"this {type(thing).__name__} or its coordinator is closed", "call serve before you close it")
+            raise UsageError(
+                f"this {type(thing).__name__} or its coordinator is closed", "call serve before you close it"
+            )
         self.awaited = inspect.iscoroutinefunction(close)
 
     def start(self) -> object:
@@ -107,11 +115,15 @@ class _Steps:
 def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
     """Call ``stop`` on TERM and Ctrl-C during a ``with`` block."""
     if threading.current_thread() is not threading.main_thread():
-        raise UsageError("only the main thread can wait for signals", "call serve there, or use start and close on this thread")
+        raise UsageError(
+            "only the main thread can wait for signals", "call serve there, or use start and close on this thread"
+        )
     process = this_process()
     # None: a server written in C has set the handler, and Python could not restore it.
     before = {
-        number: handler for number in (signal.SIGTERM, signal.SIGINT) if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None)
+        number: handler
+        for number in (signal.SIGTERM, signal.SIGINT)
+        if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None)
     }
 
     def handle(number: int, _: object) -> None:

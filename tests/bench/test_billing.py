@@ -24,18 +24,32 @@ from tests.support_postgres import find_programs
         pytest.param({1: 1}, set(), {1}, Count(0, 0, 0, 1), id="in doubt"),
     ],
 )
-def test_each_outcome_is_counted(charges: dict[int, int], invoiced: set[int], listed: set[int], expected: Count) -> None:
+def test_each_outcome_is_counted(
+    charges: dict[int, int], invoiced: set[int], listed: set[int], expected: Count
+) -> None:
     assert count([1], charges, invoiced, listed) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it cuts workers off with Linux's socket filters")
 @pytest.mark.timeout(150)
-@pytest.mark.parametrize("service", [pytest.param([], id="keys"), pytest.param(["--no-keys"], id="no keys", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "service", [pytest.param([], id="keys"), pytest.param(["--no-keys"], id="no keys", marks=pytest.mark.long)]
+)
 def test_nobody_is_charged_twice_or_lost_under_all_faults(service: list[str]) -> None:
     pytest.importorskip("psycopg")
     find_programs()
-    command = [sys.executable, "-m", "bench.billing", "--items=200", "--kills=2", "--lease=1", "--poll=0.2", "--no-fsync", *service]
+    command = [
+        sys.executable,
+        "-m",
+        "bench.billing",
+        "--items=200",
+        "--kills=2",
+        "--lease=1",
+        "--poll=0.2",
+        "--no-fsync",
+        *service,
+    ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     figures = dict(line.split(": ") for line in done.stdout.splitlines())

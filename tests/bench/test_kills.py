@@ -17,7 +17,10 @@ Lines = list[tuple[str, float, int]]
 @pytest.fixture
 def lines() -> Lines:
     """All is well. The times before and after the run do not count."""
-    return [("started", BEGIN_S - 20, 1), *((str(tick % JOBS), BEGIN_S + tick * EVERY_S, 1) for tick in range(-5, TICKS + 5))]
+    return [
+        ("started", BEGIN_S - 20, 1),
+        *((str(tick % JOBS), BEGIN_S + tick * EVERY_S, 1) for tick in range(-5, TICKS + 5)),
+    ]
 
 
 def test_each_time_that_is_handed_out_once_counts(lines: Lines) -> None:

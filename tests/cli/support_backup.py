@@ -20,4 +20,6 @@ def state_with_a_lease(lease_ms: int = 6_000) -> bytes:
 
 
 def backup(state: bytes | None = None) -> Backup:
-    return Backup(b"b" * 16, 1_700_000_000_000, MEMBERS[1], 12, 3, MEMBERS, state_with_a_lease() if state is None else state)
+    return Backup(
+        b"b" * 16, 1_700_000_000_000, MEMBERS[1], 12, 3, MEMBERS, state_with_a_lease() if state is None else state
+    )

@@ -51,7 +51,10 @@ WRONG: list[tuple[list[str], str]] = [
     (["status", *NOWHERE, "--tls-cert", "c.pem"], "--tls-key and --tls-ca missing"),
     (["status", *NOWHERE, "--tls-cert", "/no/c.pem", "--tls-key", "k", "--tls-ca", "a"], "/no/c.pem"),
     (["node", "--listen", "127.0.0.1:1", "--single", "--tls-ca", "a.pem"], "--tls-cert and --tls-key missing"),
-    (["node", "--listen", "127.0.0.1:1", "--single", "--tls-cert", "/no/c", "--tls-key", "k", "--tls-ca", "a"], "/no/c"),
+    (
+        ["node", "--listen", "127.0.0.1:1", "--single", "--tls-cert", "/no/c", "--tls-key", "k", "--tls-ca", "a"],
+        "/no/c",
+    ),
     (["lock", "name", *NOWHERE, "--"], "after --"),
     (["lock", "bad name", *NOWHERE, "--", "true"], "A-Z a-z 0-9"),
     (["lock", "", *NOWHERE, "--", "true"], "1 to 255"),

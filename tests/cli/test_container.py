@@ -28,7 +28,9 @@ def _can_make_one() -> bool:
 
 @pytest.mark.shows("H9")
 @pytest.mark.skipif(not _can_make_one(), reason="may not make a process namespace")
-@pytest.mark.parametrize("command", [["lock", "job", "--connect", "127.0.0.1:1", "--", "true"], ["status", "--connect", "127.0.0.1:1"]])
+@pytest.mark.parametrize(
+    "command", [["lock", "job", "--connect", "127.0.0.1:1", "--", "true"], ["status", "--connect", "127.0.0.1:1"]]
+)
 def test_term_ends_a_command_from_the_beginning(command: list[str], tmp_path: Path) -> None:
     """Linux passes on only signals that the first process of a container handles."""
     at = command.index("--") if "--" in command else len(command)

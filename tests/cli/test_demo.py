@@ -34,13 +34,20 @@ def processes_of(directory: Path) -> list[str]:
 
 @pytest.mark.fast
 def test_service_counts_doubles_and_losses() -> None:
-    calls = [Call(customer, key, "worker 1", 0.0) for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))]
+    calls = [
+        Call(customer, key, "worker 1", 0.0) for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))
+    ]
     assert count(calls, 5) == Count(once=2, twice=1, missed=2, repeats=1)
 
 
 def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scratch: dict[str, str]) -> None:
     # The store of a real service is none of the demo's business.
-    result = tenure(["demo", "--customers", "60", "--json"], tmp_path, env={**scratch, "TENURE_CONNECT": "redis://prod"}, timeout_s=100)
+    result = tenure(
+        ["demo", "--customers", "60", "--json"],
+        tmp_path,
+        env={**scratch, "TENURE_CONNECT": "redis://prod"},
+        timeout_s=100,
+    )
     assert result.returncode == 0, result.stderr
     summary = json.loads(result.stdout)
     assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
@@ -58,13 +65,19 @@ def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path:
     pytest.importorskip("uvicorn")
     with connect(f"sqlite:///{tmp_path}/shop.db?namespace=shop") as own:
         own.records.put("mine", b"stays")
-    with start(["demo", "--customers", "10", "--web", "--connect", "sqlite:///shop.db?namespace=shop"], tmp_path, env=scratch) as demo:
+    with start(
+        ["demo", "--customers", "10", "--web", "--connect", "sqlite:///shop.db?namespace=shop"], tmp_path, env=scratch
+    ) as demo:
         try:
             assert demo.stdout is not None
             told = "".join(itertools.takewhile(lambda line: "Ctrl-C" not in line, iter(demo.stdout.readline, "")))
             assert "charged once:  10 of 10" in told, demo.communicate()
             page = re.findall(r"http://\S+", told)[0]
-            eventually(lambda: "export-orders" in httpx.get(f"{page}/api/jobs", timeout=30).text, 30.0, "the page lists the jobs")
+            eventually(
+                lambda: "export-orders" in httpx.get(f"{page}/api/jobs", timeout=30).text,
+                30.0,
+                "the page lists the jobs",
+            )
             demo.send_signal(signal.SIGINT)
             assert demo.wait(30) == 0
         finally:
@@ -73,7 +86,9 @@ def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path:
         assert database.execute("SELECT DISTINCT namespace FROM tenure_documents").fetchall() == [("shop",)]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.long), signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number", [signal.SIGINT, signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.long), signal.SIGKILL]
+)
 def test_nothing_is_left_of_a_demo_that_was_called_off(tmp_path: Path, scratch: dict[str, str], number: int) -> None:
     demo = start(["demo"], tmp_path, env=scratch)
     try:

@@ -84,7 +84,10 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         (same,) = texts()
         assert same.endswith("run on one machine, and fail together")
         short = coordinator.acquire("short", lease_time=2, auto_extend=True)
-        holders = [coordinator.acquire("pool", max_leaders=2, metadata={"worker_version": version}) for version in ("1.4.1", "1.4.2")]
+        holders = [
+            coordinator.acquire("pool", max_leaders=2, metadata={"worker_version": version})
+            for version in ("1.4.1", "1.4.2")
+        ]
         assert short is not None
         assert all(holders)
         killed = group.followers()[0]

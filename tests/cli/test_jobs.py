@@ -33,7 +33,9 @@ def jobs(tenure_group: NodeGroup, capfd: pytest.CaptureFixture[str], monkeypatch
     return command
 
 
-def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedule_is_paused_run_and_resumed(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(schedules, "NAP_S", 0.05)
     due: list[datetime] = []
     elector = tenure.LeaderElector(tenure_coordinator, tenure.ElectionOptions(node_id="worker-1"))
@@ -43,7 +45,12 @@ def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinat
         eventually(lambda: due, 20)
     state = jobs("resume cli-report --json")
     (ran,) = state["runs"]
-    assert (state["paused"], state["requested"], ran["outcome"], ran["node_id"]) == (False, False, "completed", "worker-1")
+    assert (state["paused"], state["requested"], ran["outcome"], ran["node_id"]) == (
+        False,
+        False,
+        "completed",
+        "worker-1",
+    )
     assert datetime.fromisoformat(ran["due"]) == due[0]
     assert "completed  worker-1" in jobs("show cli-report")
     assert "no job is registered as 'cli-typo'" in jobs("pause cli-typo", 2)
@@ -56,14 +63,20 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
     )
     job.run("night")
     assert "3 in_doubt" in jobs("list", 1)
-    assert [run["id"] for run in jobs("list cli-bill --state in_doubt --json", 1)["runs"]] == ["night:1", "night:2", "night:3"]
+    assert [run["id"] for run in jobs("list cli-bill --state in_doubt --json", 1)["runs"]] == [
+        "night:1",
+        "night:2",
+        "night:3",
+    ]
     assert f"end the process {tenure_coordinator.node_id}" in jobs("show cli-bill night:1")
     assert "either --done or --not-done" in jobs("resolve cli-bill night:1", 2)
     assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done", 2)
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
     assert jobs("cancel cli-bill night:3 --json")["state"] == "cancelled"
-    with tenure.job(tenure_coordinator, "cli-bill", options=QUICK)(lambda run, item: results.append(run.step("mail", lambda key: "again"))):
+    with tenure.job(tenure_coordinator, "cli-bill", options=QUICK)(
+        lambda run, item: results.append(run.step("mail", lambda key: "again"))
+    ):
         eventually(lambda: not list(tenure_coordinator.jobs.runs("cli-bill")), 20)
     assert sorted(map(str, results)) == ["again", "sent"]
     jobs("list cli-bill")
@@ -80,7 +93,9 @@ def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.
 
 
 def test_all_failed_runs_are_retried_at_once(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
-    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), options=tenure.JobOptions(tries=1))(lambda run, item: 1 / 0)
+    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), options=tenure.JobOptions(tries=1))(
+        lambda run, item: 1 / 0
+    )
     job.run("night")
     assert "either their ids or --failed" in jobs("retry cli-failed", 2)
     assert jobs("retry cli-failed --failed") == "night:1 goes on\nnight:2 goes on\n"

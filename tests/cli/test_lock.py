@@ -206,9 +206,7 @@ def test_the_command_has_the_descriptors_that_lock_was_started_with(group: NodeG
     (tmp_path / "given").write_text("through the third\n")
     lock = [sys.executable, "-m", "cluster", "lock", "third", "--connect", group.endpoints, "--", "cat", "/dev/fd/3"]
     shell = ["sh", "-c", 'exec "$@" 3<given', "sh", *lock]
-    result = subprocess.run(
-        shell, cwd=tmp_path, env=environ(), capture_output=True, text=True, timeout=30, check=False
-    )
+    result = subprocess.run(shell, cwd=tmp_path, env=environ(), capture_output=True, text=True, timeout=30, check=False)
     assert (result.stdout, result.stderr) == ("through the third\n", "")
 
 

@@ -261,7 +261,9 @@ def test_leases_history_says_who_held_a_name_and_why_it_changed(group: NodeGroup
         assert second is not None
         _, held, released = tenure(command, tmp_path).stdout.splitlines()
         assert re.fullmatch(rf"web-2:2 +{TIME} +now +[\d.]+ m?s +- +- +0 +{second.token}", held)
-        assert re.fullmatch(rf"web-1:1 +{TIME} +{TIME} +[\d.]+ m?s +released: completed +1.4.2 +0 +{first.token}", released)
+        assert re.fullmatch(
+            rf"web-1:1 +{TIME} +{TIME} +[\d.]+ m?s +released: completed +1.4.2 +0 +{first.token}", released
+        )
         assert tenure(["revoke", "nightly-report", "--connect", group.endpoints], tmp_path).returncode == 0
         listed = tenure(command, tmp_path).stdout.splitlines()[1]
         assert re.search(rf"revoked: free when its holder confirms, at the latest at {TIME}", listed)
@@ -343,7 +345,9 @@ def test_status_without_a_majority_is_69(tmp_path: Path) -> None:
         alive.kill()
         alive.start()
         text = tenure(["status", "--connect", alive.address, "--timeout", "20"], tmp_path)
-        assert text.stdout.splitlines()[0] == known, "a node that was started again knows its group, although nobody leads it"
+        assert text.stdout.splitlines()[0] == known, (
+            "a node that was started again knows its group, although nobody leads it"
+        )
 
 
 def test_whoever_reads_a_nodes_log_and_stops_does_not_stop_the_node(tmp_path: Path) -> None:
@@ -385,7 +389,9 @@ def test_a_node_serves_whatever_has_become_of_its_stdout(tmp_path: Path, trouble
     else:
         fill(write)
     with (tmp_path / "log").open("w") as log:
-        process = start(["node", "--listen", f"127.0.0.1:{port}", "--single"], tmp_path, stdout=write, stderr=log.fileno())
+        process = start(
+            ["node", "--listen", f"127.0.0.1:{port}", "--single"], tmp_path, stdout=write, stderr=log.fileno()
+        )
     os.close(write)
     try:
         with api.connect(f"127.0.0.1:{port}", timeout=20.0) as coordinator:

@@ -105,7 +105,11 @@ def test_the_history_says_how_each_command_ended(machine: Machine) -> None:
     stopped.communicate(timeout=30)
     assert machine.run("tried").returncode == 0
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
-        assert [period.reason or period.end for period in coordinator.lease_history("tried")] == ["completed", "expired", "failed"]
+        assert [period.reason or period.end for period in coordinator.lease_history("tried")] == [
+            "completed",
+            "expired",
+            "failed",
+        ]
 
 
 def test_again_runs_what_was_done_before(machine: Machine) -> None:
@@ -153,7 +157,10 @@ def test_ephemeral_nodes_are_refused_unless_allowed(tmp_path: Path) -> None:
         refused = tenure(["once", "fix", "--connect", address, "--", "echo", "ran"], tmp_path)
         assert (refused.returncode, refused.stdout) == (2, "")
         assert "--allow-ephemeral" in refused.stderr
-        assert tenure(["once", "fix", "--connect", address, "--allow-ephemeral", "--", "echo", "ran"], tmp_path).stdout == "ran\n"
+        assert (
+            tenure(["once", "fix", "--connect", address, "--allow-ephemeral", "--", "echo", "ran"], tmp_path).stdout
+            == "ran\n"
+        )
 
 
 def test_term_ends_a_call_that_waits(machine: Machine) -> None:

@@ -38,7 +38,9 @@ def test_an_error_of_several_lines_reads_as_one_line() -> None:
     assert table(("error",), [("500 for /charge/7\nSee the manual",)]) == "error\n500 for /charge/7 See the manual\n"
 
 
-@pytest.mark.parametrize(("seconds", "text"), [(None, "-"), (0.0304, "30 ms"), (12.34, "12.3 s"), (250, "4 m 10 s"), (7500, "2 h 5 m")])
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(None, "-"), (0.0304, "30 ms"), (12.34, "12.3 s"), (250, "4 m 10 s"), (7500, "2 h 5 m")]
+)
 def test_durations(seconds: float | None, text: str) -> None:
     assert duration(seconds) == text
 

@@ -57,7 +57,9 @@ def test_recover_says_first_and_acts_only_when_told(
     assert run(call, prog="tenure") == 0
     said = capsys.readouterr().out
     assert "up to index 4 of term 3" in said
-    assert f"in a group of {', '.join(MEMBERS)}, 127.0.0.1:7104" in said, "the members are those that the log names last"
+    assert f"in a group of {', '.join(MEMBERS)}, 127.0.0.1:7104" in said, (
+        "the members are those that the log names last"
+    )
     assert "may be lost" in said
     assert "nothing was changed; repeat it with --yes" in said
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
@@ -107,12 +109,20 @@ def test_recover_for_several_saves_the_state_for_the_others(
     other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second", "--json"]
     assert run(["snapshot", "restore", "for-others", *other], prog="tenure") == 0
     second = json.loads(capsys.readouterr().out)
-    assert (first["cluster_id"], first["index"], first["term"]) == (second["cluster_id"], second["index"], second["term"])
+    assert (first["cluster_id"], first["index"], first["term"]) == (
+        second["cluster_id"],
+        second["index"],
+        second["term"],
+    )
 
 
 @pytest.mark.parametrize("longest", [(), ("--longest-lease", "700.25")])
 def test_who_does_what_recover_says_next_makes_the_same_group(
-    longest: tuple[str, ...], tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    longest: tuple[str, ...],
+    tmp_path: Path,
+    env: RealEnv,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     survivor(env, tmp_path / "data")
@@ -121,7 +131,9 @@ def test_who_does_what_recover_says_next_makes_the_same_group(
     (restore,) = re.findall(r"^next +'(.*?)'", said, re.MULTILINE)
     other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second"]
     assert run([*restore.split(), *other], prog="tenure") == 0
-    of_one, of_another = (re.findall(r"^cluster id +(\w+)", text, re.MULTILINE) for text in (said, capsys.readouterr().out))
+    of_one, of_another = (
+        re.findall(r"^cluster id +(\w+)", text, re.MULTILINE) for text in (said, capsys.readouterr().out)
+    )
     assert of_one == of_another
 
 
@@ -254,7 +266,9 @@ def test_nor_does_a_process_that_joins_nor_a_restore(
     with pytest.raises(CoordinationError, match="was interrupted"):
         tenure.join(f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
     with pytest.raises(CoordinationError, match="was interrupted"):
-        tenure.cluster.join_or_connect(tmp_path / "socket", f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
+        tenure.cluster.join_or_connect(
+            tmp_path / "socket", f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}"
+        )
     assert run(["snapshot", "restore", str(saved), *GROUP, "--data-dir", f"{directory}{end}"], prog="tenure") == 1
     assert "was interrupted" in capsys.readouterr().err
     assert is_untouched(directory)
@@ -282,7 +296,10 @@ def test_nor_where_the_recovered_directory_was_moved_into_an_empty_one(tmp_path:
     directory.mkdir()
     with pytest.raises(CoordinationError, match="was interrupted") as refused:
         snapshot_of(env, directory)
-    assert refused.value.hint == f"move '{directory}' away if it exists, then rename '{directory}.recovered' to '{directory}'"
+    assert (
+        refused.value.hint
+        == f"move '{directory}' away if it exists, then rename '{directory}.recovered' to '{directory}'"
+    )
     shutil.move(tmp_path / "data.recovered", directory)
     with pytest.raises(CoordinationError, match="was interrupted"):
         snapshot_of(env, directory)
@@ -319,7 +336,9 @@ def test_a_node_that_starts_between_the_renames_of_recover_begins_nothing(
             return
 
         def look(path: str) -> None:
-            monkeypatch.setattr("tenure.cluster.platform.files.refuse_interrupted_recovery", refuse_interrupted_recovery)
+            monkeypatch.setattr(
+                "tenure.cluster.platform.files.refuse_interrupted_recovery", refuse_interrupted_recovery
+            )
             refuse_interrupted_recovery(path)
             rename(old, new)
 

@@ -20,7 +20,10 @@ from tests.certificates import HOST, Authority, options
 from tests.cli.support_cli import is_one_line, tenure
 from tests.support_cluster import NodeGroup
 
-SECRETS = {role: base64.b64encode(f"the {role} secret, 32 bytes of it".encode()).decode() for role in ("peer", "client", "admin")}
+SECRETS = {
+    role: base64.b64encode(f"the {role} secret, 32 bytes of it".encode()).decode()
+    for role in ("peer", "client", "admin")
+}
 
 
 class Place:
@@ -36,7 +39,15 @@ class Place:
         self.user = self._secrets("user", "client")
         self.said: list[str] = []
         access: dict[str, Any] = {"secret": {"client": SECRETS["client"]}, "tls": self.client}
-        secured = ["--secret-file", self.everything, *options(self.node), "--log-level", "debug", "--durability", "process"]
+        secured = [
+            "--secret-file",
+            self.everything,
+            *options(self.node),
+            "--log-level",
+            "debug",
+            "--durability",
+            "process",
+        ]
         self.group = NodeGroup(directory, options=secured, **access)
 
     def _secrets(self, name: str, *roles: str) -> str:
@@ -99,7 +110,12 @@ def test_who_may_not_is_told_in_one_line(place: Place) -> None:
 @pytest.mark.shows("G3")
 def test_no_secret_and_no_key_is_in_any_log_or_error(place: Place) -> None:
     """After all of the above, at the most talkative level."""
-    keys = [line for tls in (place.node, place.client) for line in Path(tls.key).read_text().splitlines() if "-----" not in line]
+    keys = [
+        line
+        for tls in (place.node, place.client)
+        for line in Path(tls.key).read_text().splitlines()
+        if "-----" not in line
+    ]
     hidden = [*SECRETS.values(), *(secret.encode().hex() for secret in SECRETS.values()), "hunter2", *keys]
     logs = [node.log() for node in place.group.nodes]
     assert all("handshake.refused" in log for log in logs) or len("".join(logs)) > 1000

@@ -165,12 +165,12 @@ class FakeDoor:
 @dataclass
 class FakeCluster:
     """Attributes:
-        up: addresses that answer.
-        silent: addresses whose connections stay open but carry nothing, and where new ones get no answer.
-        errors: the error for connecting to an address.
-        rules: called in order for every request. The first one that returns a fate decides.
-        seen: all requests that were read, in order.
-        dialled: (address, time) of every attempt to connect.
+    up: addresses that answer.
+    silent: addresses whose connections stay open but carry nothing, and where new ones get no answer.
+    errors: the error for connecting to an address.
+    rules: called in order for every request. The first one that returns a fate decides.
+    seen: all requests that were read, in order.
+    dialled: (address, time) of every attempt to connect.
     """
 
     env: Env
@@ -286,7 +286,9 @@ class FakeCluster:
     def apply(self, op: list[Any]) -> list[Any]:
         number = self.table.next_event
         replies, events = self.table.apply(_HEADER.pack(1, 0, 0, 1, self.epoch, self.stamp()) + pack(op))
-        self.events += [[number + at, *event, self.table.time_ms, None] for at, event in enumerate(unpack_stream(events))]
+        self.events += [
+            [number + at, *event, self.table.time_ms, None] for at, event in enumerate(unpack_stream(events))
+        ]
         self.watching = [watcher for watcher in self.watching if not self._told(watcher)]
         answer: list[Any] = unpack(replies)
         return answer
@@ -346,7 +348,16 @@ class FakeCluster:
             now = self.stamp()
             free_in = max(0, self.table.next_free(op[1], 1, now) - now)
             revision, last_token, infos = self.table.candidates(op[1], now)
-            answer = [0, now, revision, last_token, free_in, max(0, self.table.grants_from - now), self.table.next_event - 1, infos]
+            answer = [
+                0,
+                now,
+                revision,
+                last_token,
+                free_in,
+                max(0, self.table.grants_from - now),
+                self.table.next_event - 1,
+                infos,
+            ]
         elif code == Op.LEASES:
             rows, following = self.table.scan(op[1], op[2], op[3], op[4], self.stamp())
             answer = [0, self.stamp(), rows, following is not None, []]

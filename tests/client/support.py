@@ -16,6 +16,7 @@ from tests.lab.world import SimWorld
 
 T = TypeVar("T")
 
+
 class World(SimWorld):
     """One client and its fake cluster."""
 
@@ -24,7 +25,9 @@ class World(SimWorld):
         self.machine = self.host("me")
         self.env = self.machine.env()
         self.cluster = FakeCluster(self.env)
-        self.coordinator = Coordinator(RaftBackend(self.cluster.connector(), env=self.env, node_id="me", timeout=timeout))
+        self.coordinator = Coordinator(
+            RaftBackend(self.cluster.connector(), env=self.env, node_id="me", timeout=timeout)
+        )
 
     @property
     def aio(self) -> AsyncCoordinator:
@@ -93,7 +96,11 @@ def armed(loop: asyncio.AbstractEventLoop) -> list[str]:
     handles = [handle for _, _, handle in loop._later if not handle.cancelled()]  # type: ignore[attr-defined]
     set_by_envs = [handle._args[1] for handle in handles if getattr(handle._callback, "__func__", None) is SimEnv._fire]
     functions = [getattr(function, "__func__", None) for function in set_by_envs]
-    return [f.__qualname__ for f in functions if f is not None and f.__module__.startswith(("tenure.cluster.client", "tenure.core"))]
+    return [
+        f.__qualname__
+        for f in functions
+        if f is not None and f.__module__.startswith(("tenure.cluster.client", "tenure.core"))
+    ]
 
 
 def story(tell: Callable[[World], Awaitable[T]], *, seed: int = 1, timeout: float = 5.0, leaks: bool = True) -> T:

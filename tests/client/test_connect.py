@@ -218,5 +218,8 @@ def test_without_waiting_a_program_starts_before_the_nodes_do(caplog: pytest.Log
 
 def test_without_waiting_nothing_is_sent_before_the_first_verb() -> None:
     port = free_ports(1)[0]
-    with connect(f"127.0.0.1:{port}", wait=False, timeout=0.2) as coordinator, pytest.raises(Unavailable, match=str(port)):
+    with (
+        connect(f"127.0.0.1:{port}", wait=False, timeout=0.2) as coordinator,
+        pytest.raises(Unavailable, match=str(port)),
+    ):
         coordinator.acquire("job")

@@ -146,7 +146,9 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as met:
 
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize(
-    "program", [FAMILY, LATE, ALONE, RUNNING_AWAY], ids=["family", "older child", "nobody else there yet", "running away"]
+    "program",
+    [FAMILY, LATE, ALONE, RUNNING_AWAY],
+    ids=["family", "older child", "nobody else there yet", "running away"],
 )
 def test_a_mark_is_carried_by_all_that_a_process_starts(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], env=environ(), check=True, timeout=60)
@@ -167,7 +169,9 @@ def test_refused_process_retries_with_growing_pauses() -> None:
         neighbours.close()
         assert took_s > 0.5
 
-    with subprocess.Popen([sys.executable, "-c", REFUSING, processes.socket_name(place)], stdout=subprocess.PIPE) as refusing:
+    with subprocess.Popen(
+        [sys.executable, "-c", REFUSING, processes.socket_name(place)], stdout=subprocess.PIPE
+    ) as refusing:
         assert refusing.stdout is not None
         read = refusing.stdout.readline
         read()
@@ -180,7 +184,9 @@ def test_crowd_of_neighbours_leaves_descriptors_to_the_program() -> None:
 
 
 @pytest.mark.shows("J11")
-@pytest.mark.parametrize(("text", "on"), [("0", False), ("false", False), ("No", False), (" OFF\r", False), ("yes", True), ("", True)])
+@pytest.mark.parametrize(
+    ("text", "on"), [("0", False), ("false", False), ("No", False), (" OFF\r", False), ("yes", True), ("", True)]
+)
 def test_witness_switch_is_read_like_all_others(monkeypatch: pytest.MonkeyPatch, text: str, on: bool) -> None:
     monkeypatch.setenv("TENURE_WITNESS", text)
     assert processes.can_meet() == on
@@ -197,7 +203,9 @@ def test_a_client_works_where_it_may_not_meet_others(tenure_group: NodeGroup, mo
     def refuse(*_: Any) -> None:
         raise PermissionError("Operation not permitted")
 
-    monkeypatch.setattr(processes, "socket", SimpleNamespace(socket=refuse, AF_UNIX=0, SOCK_SEQPACKET=0, SOCK_NONBLOCK=0))
+    monkeypatch.setattr(
+        processes, "socket", SimpleNamespace(socket=refuse, AF_UNIX=0, SOCK_SEQPACKET=0, SOCK_NONBLOCK=0)
+    )
     with tenure.connect(tenure_group.endpoints) as coordinator:
         lease = coordinator.acquire("alone")
         assert lease is not None
@@ -253,7 +261,9 @@ def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.M
 def test_a_process_with_more_than_a_thousand_open_files_sees_who_runs() -> None:
     many = "import os\nfrom tenure.cluster.platform.sockets import allow_descriptors\nallow_descriptors(2000)\n"
     many += "files = [os.dup(1) for _ in range(1100)]\n"
-    done = subprocess.run([sys.executable, "-c", many + FAMILY], env=environ(), capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", many + FAMILY], env=environ(), capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
 
 

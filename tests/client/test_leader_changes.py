@@ -167,9 +167,13 @@ def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
-    ("answer", "within_s"), [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)], ids=["stops", "knows no successor"]
+    ("answer", "within_s"),
+    [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)],
+    ids=["stops", "knows no successor"],
 )
-def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new_one(answer: list[Any], within_s: float, seed: int) -> None:
+def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new_one(
+    answer: list[Any], within_s: float, seed: int
+) -> None:
     async def tell(world: World) -> None:
         await world.aio.state("job")
         for successor in ("n2:1", "n2:1", "n2:1", "n3:1"):
@@ -279,7 +283,9 @@ def test_the_next_ping_reveals_a_lost_reply() -> None:
         lease = await waiting
         assert lease is not None
         assert world.now - started < 1.2
-        assert len({request.op[2][1] for request in world.cluster.of(Op.WAIT) if request.conn.hello.node_id == "me"}) == 1
+        assert (
+            len({request.op[2][1] for request in world.cluster.of(Op.WAIT) if request.conn.hello.node_id == "me"}) == 1
+        )
         await lease.release()
         await other.aio.close(limit=0)
 
@@ -312,7 +318,8 @@ def test_many_waiting_requests_do_not_overload_the_node() -> None:
 
         conn.client.write, conn.received = counted, read  # type: ignore[method-assign]
         waits = [
-            asyncio.ensure_future(world.aio.acquire("job", wait_time=2, metadata={"x": "y" * 4000})) for _ in range(1500)
+            asyncio.ensure_future(world.aio.acquire("job", wait_time=2, metadata={"x": "y" * 4000}))
+            for _ in range(1500)
         ]
         assert set(await asyncio.gather(*waits)) == {None}
         assert 4 << 20 < most < 5 << 20

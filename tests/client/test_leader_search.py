@@ -110,7 +110,9 @@ def test_an_address_that_never_answered_is_not_tried_first_again() -> None:
 @pytest.mark.shows("G4", "H11")
 def test_attempts_grow_rarer_with_the_outage_and_are_spread() -> None:
     made = [attempts(new_search(seed), 0.0, 600.0) for seed in range(50)]
-    counts = [[sum(since <= at < until for at, _ in one) for one in made] for since, until in ((0, 1), (9, 10), (500, 600))]
+    counts = [
+        [sum(since <= at < until for at, _ in one) for one in made] for since, until in ((0, 1), (9, 10), (500, 600))
+    ]
     in_first_second, in_tenth, later = (sum(count) / len(count) for count in counts)
     assert 5 < in_first_second < 15
     assert in_tenth < 1.0
@@ -148,7 +150,9 @@ def test_a_crowd_finds_the_new_leader_without_a_stampede() -> None:
     async def tell(world: World) -> None:
         crowd = [world.another(f"c{n}") for n in range(100)]
         for one in crowd:
-            assert await one.aio.acquire(f"job/{one!r}".replace("<", "").replace(">", "").replace(" ", "/"), lease_time=60)
+            assert await one.aio.acquire(
+                f"job/{one!r}".replace("<", "").replace(">", "").replace(" ", "/"), lease_time=60
+            )
         world.cluster.kill("n1:1")
         started = world.now
         mark = len(world.cluster.dialled)

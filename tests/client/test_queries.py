@@ -124,7 +124,9 @@ def test_members_come_from_the_raft_leader() -> None:
             # Nobody tells the client, which still knows the old raft leader.
             world.cluster.leader = leader
             found = {member.node_id: member.role for member in await world.aio.members.list()}
-            assert found == {address: "leader" if address == leader else "follower" for address in world.cluster.addresses}
+            assert found == {
+                address: "leader" if address == leader else "follower" for address in world.cluster.addresses
+            }
 
     story(tell)
 

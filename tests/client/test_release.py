@@ -79,9 +79,7 @@ def test_a_late_release_does_not_free_the_successor() -> None:
     ],
 )
 @pytest.mark.shows("C8", "D8")
-def test_every_way_out_of_a_with_block_releases_the_lease(
-    error: BaseException | None, outcome: Outcome
-) -> None:
+def test_every_way_out_of_a_with_block_releases_the_lease(error: BaseException | None, outcome: Outcome) -> None:
     async def tell(world: World) -> None:
         async def body() -> str:
             async with await held(world):

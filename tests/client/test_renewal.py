@@ -154,7 +154,9 @@ def test_a_lease_of_an_earlier_session_is_given_back(many: bool) -> None:
             world.cluster.once(Op.CHECK, Fate(late_s=46.7))
         leases: list[AsyncLease] = []
         if many:
-            leases += await world.aio.acquire_all(["job/1", "job/2"], lease_time=60, auto_extend=True, timeout=200) or ()
+            leases += (
+                await world.aio.acquire_all(["job/1", "job/2"], lease_time=60, auto_extend=True, timeout=200) or ()
+            )
         else:
             leases.append(await held(world, "job/1", 60, timeout=200))
         assert len(leases) == 1 + many
@@ -332,7 +334,9 @@ def test_every_caller_learns_that_the_session_cannot_be_opened() -> None:
         world.cluster.rules.clear()
         world.cluster.always(Op.SESSION_OPEN, LOST_REPLY)
         started = world.now
-        tasks = [asyncio.ensure_future(world.aio.acquire(f"job/{n}", auto_extend=True, timeout=1 + n)) for n in range(2)]
+        tasks = [
+            asyncio.ensure_future(world.aio.acquire(f"job/{n}", auto_extend=True, timeout=1 + n)) for n in range(2)
+        ]
         for n, task in enumerate(tasks):
             with pytest.raises(Exception, match=r"did not happen|no raft leader"):
                 await task

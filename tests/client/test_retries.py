@@ -46,7 +46,12 @@ def test_every_frame_of_a_connection_has_its_own_number() -> None:
 
 @pytest.mark.parametrize(
     "answer",
-    [[int(Status.STALE_EPOCH), 1], [int(Status.WRONG_EPOCH)], [int(Status.UNSURE)], [int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"]],
+    [
+        [int(Status.STALE_EPOCH), 1],
+        [int(Status.WRONG_EPOCH)],
+        [int(Status.UNSURE)],
+        [int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"],
+    ],
 )
 def test_a_reply_that_settles_nothing_leads_to_a_retry(answer: list[object]) -> None:
     async def tell(world: World) -> None:

@@ -96,7 +96,10 @@ class Turns:
                 self._loops_turn.release(2)
 
         assert self.client.dispatcher.link.connection is not None
-        with ThreadPoolExecutor(1) as thread, patch.object(self.client.dispatcher.link.connection._stream, "ask", self._ask):
+        with (
+            ThreadPoolExecutor(1) as thread,
+            patch.object(self.client.dispatcher.link.connection._stream, "ask", self._ask),
+        ):
             done = thread.submit(run)
             assert self._loops_turn.acquire(timeout=10)
             try:

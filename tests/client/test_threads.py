@@ -120,7 +120,13 @@ def test_a_blocking_call_on_the_io_thread_is_refused(coordinator: Coordinator) -
     found: list[str] = []
 
     def on_io_thread() -> None:
-        for call in (lambda: coordinator.acquire("x"), lambda: coordinator.state("x"), lease.release, lease.extend, coordinator.close):
+        for call in (
+            lambda: coordinator.acquire("x"),
+            lambda: coordinator.state("x"),
+            lease.release,
+            lease.extend,
+            coordinator.close,
+        ):
             with pytest.raises(UsageError, match="I/O thread"):
                 call()
             found.append("refused")
@@ -242,7 +248,11 @@ def test_a_grant_for_a_loop_that_was_closed_is_given_back(coordinator: Coordinat
     # The program forgets the task and closes the loop.
     loop.close()
     blocker.release()
-    eventually(lambda: not coordinator.state("job").leader and not coordinator.state("job").waiters, 3, "the grant is given back")
+    eventually(
+        lambda: not coordinator.state("job").leader and not coordinator.state("job").waiters,
+        3,
+        "the grant is given back",
+    )
     # The task never runs again, and asyncio must not log that.
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     coroutine.close()
@@ -251,9 +261,7 @@ def test_a_grant_for_a_loop_that_was_closed_is_given_back(coordinator: Coordinat
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [["job"], ["job", "second"]])
 @pytest.mark.shows("D3")
-def test_a_grant_that_a_closed_loop_did_not_take_is_given_back(
-    coordinator: Coordinator, names: list[str]
-) -> None:
+def test_a_grant_that_a_closed_loop_did_not_take_is_given_back(coordinator: Coordinator, names: list[str]) -> None:
     loop = asyncio.new_event_loop()
     blockers = [coordinator.acquire(name, lease_time=30) for name in names]
     coroutines = [coordinator.aio.acquire(name, lease_time=30, wait_time=20, auto_extend=True) for name in names]

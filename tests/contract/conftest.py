@@ -120,7 +120,12 @@ PLAIN: dict[str, type[Form]] = {"blocking": Blocking, "future": Futures, "thread
 FORMS = ("blocking", "asyncio", "future", "thread")
 STRATEGIC_FORMS = ("strategic-blocking", "strategic-asyncio")
 # An embedded coordinator is the client with another connector. These files show that it works, each in one form.
-_ON_EMBEDDED = {"test_rules.py": "blocking", "test_leases.py": "asyncio", "test_revoke.py": "blocking", "test_watch.py": "asyncio"}
+_ON_EMBEDDED = {
+    "test_rules.py": "blocking",
+    "test_leases.py": "asyncio",
+    "test_revoke.py": "blocking",
+    "test_watch.py": "asyncio",
+}
 # The forms differ for a backend only in how callers give up.
 _ALL_FORMS_ON_STORE = ("test_cancellation.py", "test_watch.py")
 
@@ -149,13 +154,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _is_spared(item: pytest.Item) -> bool:
     params = getattr(getattr(item, "callspec", None), "params", {})
     form, ways = str(params.get("form", "")), params.get("ways")
-    needs = [promise for mark in item.iter_markers("needs") for promise in mark.args] + ["candidates"] * (form in STRATEGIC_FORMS)
+    needs = [promise for mark in item.iter_markers("needs") for promise in mark.args] + ["candidates"] * (
+        form in STRATEGIC_FORMS
+    )
     if ways == "plain" and not all(getattr(PlainBackend.promises, promise) for promise in needs):
         return True
     # A store that wakes its waiters serves them in order while they all live, so it passes the tests of ``fair_queue``.
     if ways == "store" and ({"hand_over", "global_order", "raft_group"} & set(needs)):
         return True
-    if ways == "store" and form not in ("", "blocking", "strategic-blocking") and item.path.name not in _ALL_FORMS_ON_STORE:
+    if (
+        ways == "store"
+        and form not in ("", "blocking", "strategic-blocking")
+        and item.path.name not in _ALL_FORMS_ON_STORE
+    ):
         return True
     if ways == "embedded" and _ON_EMBEDDED.get(item.path.name) != form:
         return True

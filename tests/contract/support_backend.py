@@ -84,7 +84,9 @@ class PlainBackend(Backend):
         self._records: dict[bytes, tuple[Record, bytes]] = {}
 
     def _taken(self, name: bytes) -> dict[int, Slot]:
-        self._slots[name] = {number: slot for number, slot in sorted(self._slots[name].items()) if slot.until > self.loop.clock()}
+        self._slots[name] = {
+            number: slot for number, slot in sorted(self._slots[name].items()) if slot.until > self.loop.clock()
+        }
         return self._slots[name]
 
     def _slot_of(self, lease: LeaseState) -> Slot | None:
@@ -99,7 +101,9 @@ class PlainBackend(Backend):
             if len(taken) >= min([spec.max_leaders, *(slot.spec.max_leaders for slot in taken.values())]):
                 return _WAITING if now < until else None
             number = next(number for number in itertools.count() if number not in taken)
-            lease = LeaseState(self.held, name, b"", next(self._counters[name]), number, spec.node_id, spec.lease_ms, spec.auto_extend)
+            lease = LeaseState(
+                self.held, name, b"", next(self._counters[name]), number, spec.node_id, spec.lease_ms, spec.auto_extend
+            )
             taken[number] = Slot(lease, spec, now, now)
             self._prolong(taken[number], spec.lease_ms)
             if spec.auto_extend:
@@ -135,7 +139,10 @@ class PlainBackend(Backend):
         def free() -> bool:
             self.held.remove(lease)
             if slot := self._slot_of(lease):
-                slot.live, slot.until = False, 0.0 if outcome is Outcome.NOT_STARTED else slot.granted_at + slot.spec.min_ms / 1000
+                slot.live, slot.until = (
+                    False,
+                    0.0 if outcome is Outcome.NOT_STARTED else slot.granted_at + slot.spec.min_ms / 1000,
+                )
             return slot is not None
 
         return Step(self.loop, free)
@@ -170,7 +177,11 @@ class PlainBackend(Backend):
 
     def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Step:
         def end() -> int:
-            chosen = [each for number, each in self._taken(name).items() if slot in (None, number) and token in (None, each.lease.token)]
+            chosen = [
+                each
+                for number, each in self._taken(name).items()
+                if slot in (None, number) and token in (None, each.lease.token)
+            ]
             found = [each for each in chosen if each.live and (force or not each.revoked)]
             for each in found:
                 each.revoked, each.until = True, 0.0 if force else each.until
@@ -187,7 +198,9 @@ class PlainBackend(Backend):
             key, value, lease, expected = write
             found, bound = self._records.get(key, (None, b""))
             if (bound and (lease is None or lease.name != bound)) or (lease and not self._slot_of(lease)):
-                raise fenced_error(key.decode(), bound.decode(), lease.shown if lease else "", lease.token if lease else 0, expected)
+                raise fenced_error(
+                    key.decode(), bound.decode(), lease.shown if lease else "", lease.token if lease else 0, expected
+                )
             if expected not in (None, found.version if found else 0):
                 raise version_error(key.decode(), expected or 0, found.version if found else 0)
             if value is None:
@@ -199,7 +212,10 @@ class PlainBackend(Backend):
         return Step(self.loop, store)
 
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Step:
-        return Step(self.loop, lambda: ([(key.decode(), each[0]) for key, each in self._records.items() if key.startswith(prefix)], None))
+        return Step(
+            self.loop,
+            lambda: ([(key.decode(), each[0]) for key, each in self._records.items() if key.startswith(prefix)], None),
+        )
 
     def ready(self, timeout_s: float) -> Step:
         return Step(self.loop, lambda: True)

@@ -39,9 +39,7 @@ def test_a_cancelled_wait_leaves_no_trace(ways: Coordinators, form: Form, name: 
 
 @told_to_end
 @pytest.mark.shows("rule 5", "C9")
-def test_a_cancelled_call_ends_its_action_first_and_then_releases(
-    ways: Coordinators, form: Form, name: str
-) -> None:
+def test_a_cancelled_call_ends_its_action_first_and_then_releases(ways: Coordinators, form: Form, name: str) -> None:
     work = Work()
     call = form.start(ways.one, name, work)
     work.wait_started()

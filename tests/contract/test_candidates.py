@@ -41,7 +41,9 @@ def test_who_stands_is_seen_by_all_until_it_goes(ways: Coordinators, form: Form,
 
 def test_a_candidate_is_registered_only_if_it_is_absent(ways: Coordinators, form: Form, name: str) -> None:
     def register(way: Any, rank: int, **more: Any) -> bool:
-        registered: bool = form.verb(way, "register_candidate", name, CandidateInfo("a", rank=rank, metadata={"n": rank}), **more)
+        registered: bool = form.verb(
+            way, "register_candidate", name, CandidateInfo("a", rank=rank, metadata={"n": rank}), **more
+        )
         return registered
 
     assert register(ways.one, 1, only_if_absent=True) is True

@@ -41,7 +41,9 @@ class CallbackLog:
 class Latch:
     """A latch of either form, driven by blocking calls."""
 
-    def __init__(self, form: str, loop: asyncio.AbstractEventLoop, way: Any, story: CallbackLog, **options: Any) -> None:
+    def __init__(
+        self, form: str, loop: asyncio.AbstractEventLoop, way: Any, story: CallbackLog, **options: Any
+    ) -> None:
         self.loop = None if form == "blocking" else loop
         chosen = tenure.ElectionOptions(**options)
         kind: Any = LeaderLatch if form == "blocking" else AsyncLeaderLatch

@@ -27,7 +27,9 @@ class Rounds:
         self.coordinator = coordinator
         self._make = functools.partial(Latch, form, loop)
 
-    def started(self, names: list[str], way: Any = None, story: type[CallbackLog] = CallbackLog) -> list[tuple[Latch, CallbackLog]]:
+    def started(
+        self, names: list[str], way: Any = None, story: type[CallbackLog] = CallbackLog
+    ) -> list[tuple[Latch, CallbackLog]]:
         stories = [story() for _ in names]
         latches = [self._make(way or self.coordinator, each) for each in stories]
         for name, latch in zip(names, latches, strict=True):

@@ -208,7 +208,9 @@ def test_a_name_is_a_shared_and_exclusive_lock(ways: Coordinators, form: Form, n
 
 
 @pytest.mark.shows("A11")
-def test_a_lease_that_was_waited_for_longer_than_it_lasts_can_be_used(ways: Coordinators, form: Form, name: str) -> None:
+def test_a_lease_that_was_waited_for_longer_than_it_lasts_can_be_used(
+    ways: Coordinators, form: Form, name: str
+) -> None:
     holder = form.acquire(ways.one, name, lease_time=0.9)
     lease = form.acquire(ways.other, name, wait_time=20, lease_time=0.5)
     assert lease.confidence == "held"

@@ -23,7 +23,9 @@ def test_a_minimum_lease_outlives_its_action_and_its_token_does_not(ways: Coordi
 
 
 @pytest.mark.parametrize("ways", ["local", "client"], indirect=True)
-def test_auto_extend_holds_past_the_lease_time_in_every_form(ways: Coordinators, loop_thread: LoopThread, name: str) -> None:
+def test_auto_extend_holds_past_the_lease_time_in_every_form(
+    ways: Coordinators, loop_thread: LoopThread, name: str
+) -> None:
     """All forms at the same time, because it takes a while."""
     forms = [made_form(each, loop_thread.loop) for each in EVERY_FORM]
     works = [Work() for _ in forms]

@@ -32,9 +32,7 @@ def test_nobody_there_is_unavailable() -> None:
 
 @every_form
 @pytest.mark.shows("rule 6")
-def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(
-    group: NodeGroup, form: Form, name: str
-) -> None:
+def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()
     with tenure.connect(group.endpoints, timeout=1.0) as coordinator:

@@ -100,7 +100,9 @@ def test_a_write_that_expects_another_version_changes_nothing(ways: Coordinators
         form.record(ways.other, "put", name, b"4", expected_version=first.version)
 
 
-def test_conditional_write_that_loses_to_a_holder_is_a_version_conflict(ways: Coordinators, form: Form, name: str) -> None:
+def test_conditional_write_that_loses_to_a_holder_is_a_version_conflict(
+    ways: Coordinators, form: Form, name: str
+) -> None:
     lease, stranger = form.acquire(ways.one, name), form.acquire(ways.other, f"{name}/other")
     first = form.record(ways.one, "put", name, b"first", lease=lease)
     for writer in (None, stranger):
@@ -173,7 +175,9 @@ def entries(form: Form, way: Any, prefix: str) -> list[tuple[str, Record]]:
 
 
 def test_records_are_listed_by_prefix(ways: Coordinators, form: Form, name: str) -> None:
-    written = {f"{name}/{number}": form.record(ways.one, "put", f"{name}/{number}", b"%d" % number) for number in range(20)}
+    written = {
+        f"{name}/{number}": form.record(ways.one, "put", f"{name}/{number}", b"%d" % number) for number in range(20)
+    }
     form.record(ways.one, "put", f"{name}-other", b"")
     found = entries(form, ways.other, f"{name}/")
     assert len(found) == 20

@@ -139,7 +139,9 @@ def test_revoking_needs_the_admin_role(ways: Coordinators, form: Form, name: str
 @pytest.mark.shows("rule 7")
 def test_a_verified_leader_is_what_the_raft_group_says(ways: Coordinators, name: str, operator: Any) -> None:
     async def in_a_task() -> None:
-        async with tenure.electors.AsyncLeaderElector(ways.one, tenure.ElectionOptions(on_lost="signal")).leading(name) as lease:
+        async with tenure.electors.AsyncLeaderElector(ways.one, tenure.ElectionOptions(on_lost="signal")).leading(
+            name
+        ) as lease:
             assert await tenure.aio.assert_leader(verify=True) is lease
             with pytest.raises(UsageError, match=r"tenure\.aio\.assert_leader"):
                 tenure.assert_leader(verify=True)

@@ -56,9 +56,13 @@ async def _done(value: str) -> str:
 ELECTORS: dict[str, Callable[[Any], Any]] = {
     "blocking": lambda coordinator: tenure.LeaderElector(coordinator).run_if_leader("job", lambda: "done"),
     "group": lambda coordinator: tenure.LeaderGroupElector(coordinator).run_if_leader("job", lambda: "done"),
-    "thread": lambda coordinator: tenure.electors.ThreadLeaderElector(coordinator).run_if_leader("job", lambda: "done").result(20),
+    "thread": lambda coordinator: (
+        tenure.electors.ThreadLeaderElector(coordinator).run_if_leader("job", lambda: "done").result(20)
+    ),
     "strategic": lambda coordinator: tenure.StrategicLeaderElector(coordinator).run_if_leader("job", lambda: "done"),
-    "asyncio": lambda coordinator: asyncio.run(tenure.aio.LeaderElector(coordinator).run_if_leader("job", _done, "done")),
+    "asyncio": lambda coordinator: asyncio.run(
+        tenure.aio.LeaderElector(coordinator).run_if_leader("job", _done, "done")
+    ),
     "asyncio group": lambda coordinator: asyncio.run(
         tenure.aio.LeaderGroupElector(coordinator).run_if_leader("job", _done, "done")
     ),
@@ -99,7 +103,9 @@ def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator
 def test_aio_has_the_asyncio_form_of_every_name_that_has_one() -> None:
     """Each name of the first look that has an ``AsyncX`` is in ``tenure.aio``, under its plain name."""
     rooms = (tenure.electors, tenure.strategic, tenure.types)
-    forms = {name: getattr(room, f"Async{name}") for name in dir(tenure) for room in rooms if hasattr(room, f"Async{name}")}
+    forms = {
+        name: getattr(room, f"Async{name}") for name in dir(tenure) for room in rooms if hasattr(room, f"Async{name}")
+    }
     assert len(forms) > 5
     assert {name: getattr(tenure.aio, name, None) for name in forms} == forms
 
@@ -132,7 +138,10 @@ asyncio.run(main())
     ("first", "expected"),
     [
         ('coordinator.acquire("job").release()', "loop.blocked by=Coordinator.acquire at=<string>:16 "),
-        ('tenure.LeaderElector(coordinator).run_if_leader("job", int)', "await tenure.aio.LeaderElector.run_if_leader(…) there"),
+        (
+            'tenure.LeaderElector(coordinator).run_if_leader("job", int)',
+            "await tenure.aio.LeaderElector.run_if_leader(…) there",
+        ),
         ('tenure.LeaderElector(coordinator).leading("job").__enter__()', "use async with there"),
     ],
 )

@@ -26,7 +26,27 @@ def test_good_names(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["", "-a", "/a", ".a", "_a", ":a", "a b", "a\n", "a\0", "ä", "a\u0661", "x" * 256, "a\\b", None, 1, b"a", ["a"], True]
+    "name",
+    [
+        "",
+        "-a",
+        "/a",
+        ".a",
+        "_a",
+        ":a",
+        "a b",
+        "a\n",
+        "a\0",
+        "ä",
+        "a\u0661",
+        "x" * 256,
+        "a\\b",
+        None,
+        1,
+        b"a",
+        ["a"],
+        True,
+    ],
 )
 def test_bad_names(name: Any) -> None:
     with pytest.raises(UsageError, match="name"):
@@ -56,7 +76,22 @@ def test_good_lease_times(seconds: Any, milliseconds: int) -> None:
 
 @pytest.mark.parametrize(
     "seconds",
-    [0, -1, 0.0999, 7 * 24 * 3600 + 0.001, math.nan, math.inf, -math.inf, 10**400, True, "1", None, timedelta(0), timedelta(days=8), 1j],
+    [
+        0,
+        -1,
+        0.0999,
+        7 * 24 * 3600 + 0.001,
+        math.nan,
+        math.inf,
+        -math.inf,
+        10**400,
+        True,
+        "1",
+        None,
+        timedelta(0),
+        timedelta(days=8),
+        1j,
+    ],
 )
 @pytest.mark.shows("B6")
 def test_bad_lease_times_name_the_field_and_the_unit(seconds: Any) -> None:

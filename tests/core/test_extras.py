@@ -23,19 +23,26 @@ USES = {
 
 def without(package: str, code: str) -> subprocess.CompletedProcess[str]:
     program = f"import sys, tenure\nsys.modules[{package!r}] = None\n{code}"
-    return subprocess.run([sys.executable, "-c", program], env=environ(), capture_output=True, text=True, check=False, timeout=60)
+    return subprocess.run(
+        [sys.executable, "-c", program], env=environ(), capture_output=True, text=True, check=False, timeout=60
+    )
 
 
 @pytest.mark.parametrize("code", USES)
 def test_import_error_names_the_extra(code: str) -> None:
     package, extra = USES[code]
     done = without(package, f"try:\n    {code}\nexcept ImportError as error:\n    print(error)")
-    assert done.stdout == f"the package {package} is not installed. install it with: pip install 'tenure[{extra}]'\n", done.stderr
+    assert done.stdout == f"the package {package} is not installed. install it with: pip install 'tenure[{extra}]'\n", (
+        done.stderr
+    )
 
 
 @pytest.mark.parametrize("package", ["starlette", "uvicorn"])
 def test_web_command_names_the_extra_in_one_line(package: str) -> None:
-    done = without(package, "sys.argv[1:] = ['web', '--connect', 'x:1']\nimport runpy\nrunpy.run_module('tenure', run_name='__main__')")
+    done = without(
+        package,
+        "sys.argv[1:] = ['web', '--connect', 'x:1']\nimport runpy\nrunpy.run_module('tenure', run_name='__main__')",
+    )
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
     assert "pip install 'tenure[web]'" in line

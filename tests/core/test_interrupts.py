@@ -79,7 +79,11 @@ class Interrupter:
 
 
 def interrupted_at(
-    at: int, run: Callable[[], object], sources: tuple[str, ...] = (TENURE,), *, anywhere: bool = True,
+    at: int,
+    run: Callable[[], object],
+    sources: tuple[str, ...] = (TENURE,),
+    *,
+    anywhere: bool = True,
     error: type[BaseException] = KeyboardInterrupt,
 ) -> str:
     """Run with one interrupt. Returns where it came, or nothing if the run was over before."""
@@ -195,8 +199,13 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
             eventually(functools.partial(is_free, coordinator), what=f"the name is free, point {at}, {where}")
             assert len(calls) <= 1
             assert not raft_of(coordinator).held.leases
-            eventually(lambda: not raft_of(coordinator).dispatcher.live, what=f"no request is left, point {at}, {where}")
-            eventually(lambda: not any(each.renewing for each in raft_of(coordinator).sessions.all()), what=f"no renewal, {where}")
+            eventually(
+                lambda: not raft_of(coordinator).dispatcher.live, what=f"no request is left, point {at}, {where}"
+            )
+            eventually(
+                lambda: not any(each.renewing for each in raft_of(coordinator).sessions.all()),
+                what=f"no renewal, {where}",
+            )
     assert at > 50
 
 
@@ -215,7 +224,9 @@ def with_records(coordinator: Any, calls: list[int]) -> None:
 @pytest.mark.usefixtures("_no_collector")
 @pytest.mark.parametrize("run", [plainly, auto_extended, with_records])
 @pytest.mark.shows("J10")
-def test_error_of_a_signal_handler_reaches_the_caller(client: tenure.Coordinator, run: Callable[[Any, list[int]], None]) -> None:
+def test_error_of_a_signal_handler_reaches_the_caller(
+    client: tenure.Coordinator, run: Callable[[Any, list[int]], None]
+) -> None:
     for at in range(1, 2000):
         if not interrupted_at(at, functools.partial(run, client, []), anywhere=False, error=TimeLimitError):
             break
@@ -239,7 +250,9 @@ def test_an_interrupt_of_a_task_right_after_its_grant_leaves_no_lease(verb: str)
 
 
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, new_loop])
-def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(
+    make_loop: Callable[[], asyncio.AbstractEventLoop],
+) -> None:
     """``asyncio.run`` starts its loop again, and waits for the tasks that it cancels."""
 
     async def make_waiters() -> list[TaskWaiter]:

@@ -65,9 +65,7 @@ def test_the_reason_is_the_same_everywhere_after_a_node_was_killed(
 
     with tenure.connect(group.endpoints, timeout=1) as coordinator, History(sink) as history:
         options = ElectionOptions(lease_time=LEASE_S, auto_extend=True)
-        elector = tenure.LeaderElector(
-            coordinator, options, listeners=[listener], history=history, metrics=metrics
-        )
+        elector = tenure.LeaderElector(coordinator, options, listeners=[listener], history=history, metrics=metrics)
         with caplog.at_level(logging.WARNING):
             result = elector.run_if_leader_result("job", work)
         assert flush(20)

@@ -85,7 +85,12 @@ sys.stdout.flush()
 ''')
 """
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=30, check=False
+        [sys.executable, "-W", "ignore", "-c", program],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
     )
     assert done.stdout.startswith("UsageError this is not the process's main interpreter"), done.stderr
 

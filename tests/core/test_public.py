@@ -68,7 +68,9 @@ with plain() as coordinator:
     except tenure.UsageError as error:
         print(error.detail)
 """
-    found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True, timeout=60)
+    found = subprocess.run(
+        [sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True, timeout=60
+    )
     assert found.stdout == "[1, 1]\nmembers does not work on a plain backend\n"
 
 

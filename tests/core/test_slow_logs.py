@@ -138,7 +138,9 @@ def test_a_log_filter_sees_each_record_once(handler: Handler) -> None:
     assert threads == ["tenure-log"]
 
 
-def test_an_error_in_a_log_handler_silences_no_other(handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_in_a_log_handler_silences_no_other(
+    handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def emit(record: logging.LogRecord) -> None:
         monkeypatch.undo()
         raise SystemExit

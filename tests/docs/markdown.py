@@ -28,7 +28,11 @@ class Block:
     def to_run(self) -> str:
         """The text without the lines of ``not_run.py``. A YAML document counts as one line."""
         text = textwrap.dedent(self.text)
-        return "\n".join(line for line in ([text] if self.language == "yaml" else text.splitlines()) if not line.startswith(BEGINNINGS))
+        return "\n".join(
+            line
+            for line in ([text] if self.language == "yaml" else text.splitlines())
+            if not line.startswith(BEGINNINGS)
+        )
 
 
 def markdown_files() -> list[str]:

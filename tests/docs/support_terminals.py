@@ -64,7 +64,11 @@ class Reader(ExitStack):
     def __init__(self, directory: Path, ports: Sequence[int] = (), /, **variables: str) -> None:
         super().__init__()
         self.directory, self.ports = directory, ports or free_ports(3)
-        self._variables = {"PATH": f"{directory}:{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUTF8": "1", **variables}
+        self._variables = {
+            "PATH": f"{directory}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONUTF8": "1",
+            **variables,
+        }
         self._started = 0
 
     def save(self, name: str, text: str) -> None:

@@ -19,7 +19,12 @@ BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README
 
 def test_a_test_asks_for_every_block() -> None:
     asked = {(page, typed(page, piece)) for name in files("tests") for page, piece in CALL.findall(read(name))}
-    asked |= {(block.file, block.to_run) for page in test_operators.PAGES for block in blocks(f"docs/{page}.md") if not block.language}
+    asked |= {
+        (block.file, block.to_run)
+        for page in test_operators.PAGES
+        for block in blocks(f"docs/{page}.md")
+        if not block.language
+    }
     # test_links.py looks after Python.
     commands = [block for block in BLOCKS if block.language not in ("python", "text") and block.to_run]
     left = [f"{block.file}:{block.line}" for block in commands if (block.file, block.to_run) not in asked]

@@ -110,7 +110,9 @@ def test_the_image_is_built_from_files_that_exist() -> None:
 def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     unit = tmp_path / Path(name).name
     unit.write_text(read(name).replace(PROGRAM, "/bin/true"))
-    result = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run(
+        ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False
+    )
     assert (result.returncode, result.stderr) == (0, "")
 
 
@@ -119,7 +121,9 @@ def test_the_manifests_fit_together() -> None:
     kinds = {each["kind"]: each for name in MANIFESTS for each in documents(name)}
     nodes, service, budget = stateful_set()["spec"], kinds["Service"], kinds["PodDisruptionBudget"]["spec"]
     labels = nodes["template"]["metadata"]["labels"]
-    assert labels == nodes["selector"]["matchLabels"] == service["spec"]["selector"] == budget["selector"]["matchLabels"]
+    assert (
+        labels == nodes["selector"]["matchLabels"] == service["spec"]["selector"] == budget["selector"]["matchLabels"]
+    )
     assert nodes["serviceName"] == service["metadata"]["name"]
     assert nodes["replicas"] // 2 >= budget["maxUnavailable"]
     # Without these, the first node would wait for the others, and they for the first.
@@ -141,7 +145,9 @@ if words[0] == "exec":
 
 def repairs(directory: Path, addresses: dict[str, str]) -> Iterator[Callable[[], None]]:
     """What the page says for a group with a backup, and for one with one surviving volume. Here the pods are directories."""
-    (directory / "kubectl").write_text(KUBECTL.format(python=sys.executable, directory=str(directory), addresses=addresses))
+    (directory / "kubectl").write_text(
+        KUBECTL.format(python=sys.executable, directory=str(directory), addresses=addresses)
+    )
     (directory / "tenure").write_text(f'#!/bin/sh\nexec {sys.executable} -m tenure "$@"\n')
     for name in ("kubectl", "tenure"):
         (directory / name).chmod(0o755)
@@ -153,7 +159,9 @@ def repairs(directory: Path, addresses: dict[str, str]) -> Iterator[Callable[[],
 
         def run(script: str = script) -> None:
             command = ["sh", "-ec", peers + script]
-            done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False)
+            done = subprocess.run(
+                command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120, check=False
+            )
             assert done.returncode == 0, done.stdout + done.stderr
 
         yield run
@@ -174,7 +182,11 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
         text = text.replace(f"0.0.0.0:{port}", probed[name])
         for other, address in addresses.items():
             text = text.replace(f"{other}.{found['spec']['serviceName']}:7101", address)
-        return text.replace("/var/lib/tenure", str(tmp_path / name)).replace("/etc/tenure", str(secrets.parent)).splitlines()
+        return (
+            text.replace("/var/lib/tenure", str(tmp_path / name))
+            .replace("/etc/tenure", str(secrets.parent))
+            .splitlines()
+        )
 
     def run(name: str) -> None:
         running[name] = start(command(name), tmp_path, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -221,7 +233,9 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
             process.wait()
 
 
-def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends_a_mail(secrets: Path, tmp_path: Path) -> None:
+def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends_a_mail(
+    secrets: Path, tmp_path: Path
+) -> None:
     """The lines of docs/once.md, in the environment that cron gives them."""
     program, job = tmp_path / "program", tmp_path / "job"
     program.write_text(f'#!/bin/sh\nPYTHONPATH={environ()["PYTHONPATH"]} exec {sys.executable} -m cluster "$@"\n')
@@ -257,7 +271,13 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
             # One after the other, as with clocks that differ.
             for _ in range(3):
                 result = subprocess.run(
-                    command, cwd="/", env={"PATH": "/usr/bin:/bin"}, capture_output=True, text=True, timeout=60, check=False
+                    command,
+                    cwd="/",
+                    env={"PATH": "/usr/bin:/bin"},
+                    capture_output=True,
+                    text=True,
+                    timeout=60,
+                    check=False,
                 )
                 assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
             assert len((tmp_path / "ran").read_text().splitlines()) == number
@@ -268,7 +288,9 @@ def test_the_job_calls_its_dead_mans_switch_and_does_not_fail_with_it(tmp_path: 
     needs("curl")
     with socket.create_server(("127.0.0.1", 0)) as service, Reader(tmp_path, no_proxy="*") as reader:
         service.settimeout(30)
-        job = reader.start(typed("docs/once.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}"))
+        job = reader.start(
+            typed("docs/once.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}")
+        )
         with service.accept()[0] as call:
             assert call.recv(1000).startswith(b"GET /YOUR-ID ")
         assert job.process.wait(30) == 0

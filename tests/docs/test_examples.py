@@ -18,9 +18,13 @@ EXAMPLES = examples("README.md")
 def test_every_example_is_run_here() -> None:
     assert set(EXAMPLES) == {"billing"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
-    files = [path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")]
+    files = [
+        path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
+    ]
     tested = {path.stem.removeprefix("test_").replace("_", "-") for path in files}
-    assert elsewhere <= tested | set(PRINTED), "each page with examples is in test_pages.py, or has a test_….py of its own"
+    assert elsewhere <= tested | set(PRINTED), (
+        "each page with examples is in test_pages.py, or has a test_….py of its own"
+    )
     assert {"electors", "fencing", "security"} <= elsewhere
 
 

@@ -59,7 +59,11 @@ def test_billing_takes_under_20_lines_and_survives_a_kill(
     project: Path, tenure_group: NodeGroup, tenure_coordinator: tenure.Coordinator
 ) -> None:
     assert len(PROGRAMS["billing"].splitlines()) < 20
-    jobs, command, variables = tenure_coordinator.jobs, [sys.executable, "billing.py"], {"TENURE_CONNECT": tenure_group.endpoints}
+    jobs, command, variables = (
+        tenure_coordinator.jobs,
+        [sys.executable, "billing.py"],
+        {"TENURE_CONNECT": tenure_group.endpoints},
+    )
     workers = [subprocess.Popen(command, cwd=project, env=environ({**variables, "DIES": "1"}))]
     try:
         eventually(lambda: "billing" in jobs.names(), 30)

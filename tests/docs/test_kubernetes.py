@@ -40,7 +40,9 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
         reader.run("openssl ecparam -name prime256v1 -genkey -noout -out key")
         reader.start(ETCD)
         reader.start(SERVER)
-        reader.run("curl -fsSk --retry 50 --retry-delay 1 --retry-all-errors --oauth2-bearer secret https://127.0.0.1:7101/readyz")
+        reader.run(
+            "curl -fsSk --retry 50 --retry-delay 1 --retry-all-errors --oauth2-bearer secret https://127.0.0.1:7101/readyz"
+        )
         reader.start(CONTROLLERS)
         reader.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
         yield reader
@@ -69,7 +71,9 @@ def test_the_lines_create_the_pods_replace_them_for_a_repair_and_guard_their_por
     claims = get(reader, "persistentvolumeclaims")["items"]
     assert len(claims) == 3
     reader.run(typed("docs/deployment.md", "# command:"))
-    assert [each["spec"]["containers"][0].get("command") for each in pods(reader)] == [["sh", "-c", "sleep infinity"]] * 3
+    assert [each["spec"]["containers"][0].get("command") for each in pods(reader)] == [
+        ["sh", "-c", "sleep infinity"]
+    ] * 3
     reader.run(typed("docs/deployment.md", "foreground kubectl apply"))
     assert [each["spec"]["containers"] for each in pods(reader)] == [pod["spec"]["containers"]] * 3
     assert get(reader, "persistentvolumeclaims")["items"] == claims

@@ -37,7 +37,10 @@ def test_the_node_of_the_page_shows_who_leads(tmp_path: Path) -> None:
     with Reader(tmp_path) as reader:
         node, page, _ = (f"127.0.0.1:{port}" for port in reader.ports)
         reader.start(typed("docs/monitoring.md", "tenure node").replace("127.0.0.1:9101", page))
-        with tenure.connect(node, timeout=30) as coordinator, tenure.LeaderElector(coordinator).leading("nightly-report"):
+        with (
+            tenure.connect(node, timeout=30) as coordinator,
+            tenure.LeaderElector(coordinator).leading("nightly-report"),
+        ):
             eventually(lambda: scrape(page).get(("leading", "nightly-report")) == 1, 20.0, "the holder is counted")
             assert scrape(page)["leading", "poll"] == 0
 

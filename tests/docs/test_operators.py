@@ -34,7 +34,10 @@ class Operator(ExitStack):
             coordinator.state("nightly", consistent=True)
 
     def type(self, line: str) -> None:
-        words = ["backup" if word.startswith(("/var/backups", "FILE")) else word for word in shlex.split(at_ports(line, self._ports))[1:]]
+        words = [
+            "backup" if word.startswith(("/var/backups", "FILE")) else word
+            for word in shlex.split(at_ports(line, self._ports))[1:]
+        ]
         # ``bench`` would keep the machine busy for 20 s. ``tests/cli/test_bench.py`` runs it.
         if line in self._running or words[0] == "bench":
             return
@@ -48,7 +51,9 @@ class Operator(ExitStack):
 
 @pytest.mark.parametrize("page", PAGES)
 def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
-    lines = [line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()]
+    lines = [
+        line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()
+    ]
     assert lines
     (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
     data, old = tmp_path / "tenure-data", tmp_path / "old"

@@ -59,7 +59,9 @@ def test_replies_have_as_many_fields_as_described() -> None:
     """Plays one successful operation of each kind to a table."""
     described = {
         name: 1 + len([field for field in fields.split(", ") if field])
-        for name, fields in re.findall(r"^\| ([A-Z_]+) \| `\[[^`]*\]` (?:\([^|]*\) )?\| `\[0(?:, )?(.*?)\]`", PAGE, re.MULTILINE)
+        for name, fields in re.findall(
+            r"^\| ([A-Z_]+) \| `\[[^`]*\]` (?:\([^|]*\) )?\| `\[0(?:, )?(.*?)\]`", PAGE, re.MULTILINE
+        )
     }
     client = TableClient(LeaseTable())
     client.one([Op.INIT, b"c" * 16, 0])

@@ -27,7 +27,11 @@ COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreacha
 
 def public_names() -> dict[str, list[str]]:
     """Of ``tenure``, and of each public module the names that ``tenure`` itself does not have."""
-    modules = [importlib.import_module(f"tenure.{found.name}") for found in pkgutil.iter_modules(tenure.__path__) if found.name[0] != "_"]
+    modules = [
+        importlib.import_module(f"tenure.{found.name}")
+        for found in pkgutil.iter_modules(tenure.__path__)
+        if found.name[0] != "_"
+    ]
     own = {
         module.__name__: [name for name in module.__all__ if getattr(module, name) is not getattr(tenure, name, None)]
         for module in modules
@@ -59,7 +63,9 @@ def test_every_file_and_method_that_the_docs_name_exists() -> None:
 
 
 def test_every_command_is_explained() -> None:
-    assert {command for cells in rows("docs/cli.md") for command in re.findall(r"^\[?`(\w+)", cells[0])} >= set(COMMANDS)
+    assert {command for cells in rows("docs/cli.md") for command in re.findall(r"^\[?`(\w+)", cells[0])} >= set(
+        COMMANDS
+    )
 
 
 def logged_events() -> set[str]:
@@ -86,5 +92,7 @@ def test_the_page_of_log_events_has_every_event_and_no_other() -> None:
 def test_sentences_are_short() -> None:
     pages = set(markdown_files())
     assert len(pages) > 20
-    long = [f"{name}: {text}" for name in sorted(pages) for text in sentences(name) if len(WORD.findall(text)) > WORDS_MAX]
+    long = [
+        f"{name}: {text}" for name in sorted(pages) for text in sentences(name) if len(WORD.findall(text)) > WORDS_MAX
+    ]
     assert not long, f"over {WORDS_MAX} words: {long}"

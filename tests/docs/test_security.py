@@ -14,7 +14,9 @@ def check_files(tmp_path: Path) -> None:
     made = {path.name for path in tmp_path.iterdir()}
     assert made >= {"ca.pem", "node.pem", "node.key", "client.pem", "client.key", "client.secrets", "operator.secrets"}
     assert stat.S_IMODE((tmp_path / "node.secrets").stat().st_mode) == 0o600
-    secrets = {name: parse_secrets((tmp_path / f"{name}.secrets").read_bytes(), name) for name in ("client", "operator")}
+    secrets = {
+        name: parse_secrets((tmp_path / f"{name}.secrets").read_bytes(), name) for name in ("client", "operator")
+    }
     assert [secrets["operator"].named(role) for role in ("peer", "client", "admin")] == [False, True, True]
 
 

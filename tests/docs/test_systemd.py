@@ -28,7 +28,9 @@ setpriv --reuid "$User" --regid "$User" --init-groups cat "$TENURE_SECRET_FILE"
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or os.path.exists("/etc/tenure"), reason="the lines are for root, on a machine without tenure")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or os.path.exists("/etc/tenure"), reason="the lines are for root, on a machine without tenure"
+)
 def test_the_unit_is_enabled_and_only_its_user_reads_the_secrets(tmp_path: Path) -> None:
     needs("systemctl", "useradd", "setpriv")
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")

@@ -43,7 +43,9 @@ def bill_through_a_kill(reader: Reader, processes: list[Terminal], run_now: str)
 def test_laptop_bills_through_a_kill_and_shows_it(reader: Reader) -> None:
     pytest.importorskip("uvicorn")
     start = typed("docs/tutorial.md", "tenure.db python billing.py")
-    bill_through_a_kill(reader, [reader.start(start), reader.start(start)], typed("docs/tutorial.md", "tenure jobs run"))
+    bill_through_a_kill(
+        reader, [reader.start(start), reader.start(start)], typed("docs/tutorial.md", "tenure jobs run")
+    )
     address = f"127.0.0.1:{free_ports(1)[0]}"
     third = f"{start.splitlines()[0]} TENURE_WEB_LISTEN={address}\n"
     # The exit status is 1 if the kill has left a doubt.

@@ -36,7 +36,10 @@ def test_the_mounted_page_asks_for_its_password(tenure_group: NodeGroup, monkeyp
 def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    with Reader(tmp_path, ports_of(tenure_group)) as reader, httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client:
+    with (
+        Reader(tmp_path, ports_of(tenure_group)) as reader,
+        httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client,
+    ):
         the_one_of([reader.start(typed("docs/web.md", "tenure web") + f" --listen {address}")], "the page is")
         url = f"http://{address}/api/overview"
         for role, password in (("viewer", "look"), ("admin", "act")):

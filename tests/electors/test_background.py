@@ -36,7 +36,10 @@ def test_latches_that_work_while_they_lead_keep_neither_each_other_nor_futures_w
             latch.start(f"job-{number}")
         try:
             eventually(lambda: len(working) == 3, 10, "each that leads works")
-            assert tenure.electors.FutureLeaderElector(coordinator).run_if_leader("other", pool.submit, abs, -1).result(10) == 1
+            assert (
+                tenure.electors.FutureLeaderElector(coordinator).run_if_leader("other", pool.submit, abs, -1).result(10)
+                == 1
+            )
         finally:
             over.set()
             for latch in latches:

@@ -182,7 +182,9 @@ def test_a_cancellation_that_is_repeated_in_every_turn_does_not_cut_off_the_clea
     diary = Diary()
 
     async def main() -> None:
-        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", brief, diary, coordinator, 99))
+        task = asyncio.ensure_future(
+            AsyncLeaderElector(coordinator).run_if_leader("job", brief, diary, coordinator, 99)
+        )
         await turns(8)
 
         def cancel() -> None:

@@ -117,7 +117,11 @@ def test_a_run_without_a_lease_is_marked_and_not_taken_for_a_led_one(
 
     def work(name: str) -> Any:
         assert seen() == (None, True)
-        assert (tenure.current_lease(name), tenure.electors.runs_unled(name), tenure.electors.runs_unled("other")) == (None, True, False)
+        assert (tenure.current_lease(name), tenure.electors.runs_unled(name), tenure.electors.runs_unled("other")) == (
+            None,
+            True,
+            False,
+        )
         for wanted in (None, name):
             with pytest.raises(NotLeaderError, match="without a lease on 'job'"):
                 tenure.assert_leader(wanted)

@@ -59,7 +59,9 @@ def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
     # These are also names of parameters of ``run_if_leader``.
     assert elector.run_if_leader("job", action, 1, 2, name=3, action=4) == ((1, 2), {"name": 3, "action": 4})
     expected = {"wait_time": 1.0, "lease_time": 60.0, "min_lease_time": 2.0, "auto_extend": True}
-    assert coordinator.acquired == [{**expected, "node_id": "me", "max_leaders": 1, "free_early": True, "metadata": None}]
+    assert coordinator.acquired == [
+        {**expected, "node_id": "me", "max_leaders": 1, "free_early": True, "metadata": None}
+    ]
 
 
 @pytest.mark.parametrize(

@@ -34,9 +34,7 @@ def is_free(coordinator: Any) -> bool:
 
 @pytest.mark.parametrize("error", [ValueError("mine"), SystemExit(3)])
 @pytest.mark.shows("D9")
-def test_a_callback_that_raises_is_logged_and_harmless(
-    error: BaseException, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_callback_that_raises_is_logged_and_harmless(error: BaseException, caplog: pytest.LogCaptureFixture) -> None:
     def raising(_: Any) -> None:
         raise error
 
@@ -320,7 +318,10 @@ def test_a_node_id_that_cannot_be_told_for_a_moment_ends_no_latch(monkeypatch: p
             raise LookupError("whoever knows does not answer")
         return text
 
-    with FakeCoordinator(real_time=True) as coordinator, LeaderLatch(coordinator, ElectionOptions(node_id=node_id)) as latch:
+    with (
+        FakeCoordinator(real_time=True) as coordinator,
+        LeaderLatch(coordinator, ElectionOptions(node_id=node_id)) as latch,
+    ):
         latch.start("job")
         assert latch.wait(WITHIN_S)
         coordinator.lose("job")

@@ -183,7 +183,8 @@ def test_no_work_begins_under_a_lease_that_was_lost_during_on_elected() -> None:
         tokens: list[int] = []
         lost, lose_the_first = tokens_seen(coordinator)
         tenure.LeaderLatch(coordinator, on_elected=lose_the_first).run(
-            "poller", lambda: tokens.append(tenure.current_lease().token)  # type: ignore[union-attr]
+            "poller",
+            lambda: tokens.append(tenure.current_lease().token),  # type: ignore[union-attr]
         )
         assert len(tokens) == 1
         assert tokens > lost

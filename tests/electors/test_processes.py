@@ -152,9 +152,7 @@ def test_the_end_of_the_interpreter_closes_a_latch(node: Node, tmp_path: Path) -
 
 
 @pytest.mark.shows("D3")
-def test_the_end_of_the_interpreter_does_not_wait_for_ever_nor_release_under_work(
-    node: Node, tmp_path: Path
-) -> None:
+def test_the_end_of_the_interpreter_does_not_wait_for_ever_nor_release_under_work(node: Node, tmp_path: Path) -> None:
     name = "exit-long"
     with Program(node, name, "thread", tmp_path, 60.0, "program_background") as program:
         program.wait_for("waiting")

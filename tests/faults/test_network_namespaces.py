@@ -64,7 +64,9 @@ def test_behind_mapped_ports_the_next_leader_is_found_as_soon(tmp_path: Path) ->
         inner = [f"{address}:{NODE_PORT}" for address in net.map_ports()]
         nodes = {}
         for address, host in zip(inner, net.addresses, strict=True):
-            nodes[address] = node = NodeProcess(address, inner, tmp_path, ("--insecure",), listen=f"0.0.0.0:{NODE_PORT}")
+            nodes[address] = node = NodeProcess(
+                address, inner, tmp_path, ("--insecure",), listen=f"0.0.0.0:{NODE_PORT}"
+            )
             node.prefix = ["ip", "netns", "exec", net.machine(host)]
             node.start()
         try:
@@ -79,7 +81,9 @@ def test_behind_mapped_ports_the_next_leader_is_found_as_soon(tmp_path: Path) ->
                     assert lease.release()
                     assert boot_clock() - began < 1.8
                     old.start()
-                    eventually(lambda: coordinator.status().has_quorum and _all_connected(coordinator), 30.0, "all are back")
+                    eventually(
+                        lambda: coordinator.status().has_quorum and _all_connected(coordinator), 30.0, "all are back"
+                    )
         finally:
             for node in nodes.values():
                 node.kill()

@@ -46,7 +46,10 @@ def _terms(group: NodeGroup) -> dict[str, tuple[str, int]]:
 def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGroup) -> None:
     old = group.leader()
     others = [node for node in group.nodes if node is not old]
-    with FrameClient(old, 1) as late, tenure.connect([node.address for node in others], timeout=SETTLED_WITHIN_S) as elsewhere:
+    with (
+        FrameClient(old, 1) as late,
+        tenure.connect([node.address for node in others], timeout=SETTLED_WITHIN_S) as elsewhere,
+    ):
         ((status, token, *_),) = late.ask(acquire("late/before", b"b"))
         assert status == Status.OK, "this client and its requests are good"
         old.pause()

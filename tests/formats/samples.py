@@ -89,7 +89,13 @@ def definitions() -> Samples:
     for code, names in ARGUMENTS.items():
         yield f"arguments of {code.name}", [list(FIELDS[name]) for name in names]
     # They decide what the table answers, and no script reaches them.
-    for name in (*codes.Limit.__members__, "SWEEP_MAX_PER_BATCH", "RECORD_WRITES_KEPT", "STAMP_MAX_MS", "CLIENT_KEY_BYTES"):
+    for name in (
+        *codes.Limit.__members__,
+        "SWEEP_MAX_PER_BATCH",
+        "RECORD_WRITES_KEPT",
+        "STAMP_MAX_MS",
+        "CLIENT_KEY_BYTES",
+    ):
         yield name, (vars(argument_limits) | vars(limits))[name]
 
 
@@ -108,7 +114,10 @@ def handshake(level: int) -> Samples:
     node, welcome = Hello("peer", "node:1", OTHER_ID, ID, {"a": 1}, level), Welcome("node:1", ID, 7, "node:2")
     acceptor = AcceptorHandshake(node, Secrets.of(b"secret"), b"a" * 32, lambda hello: None, lambda hello: welcome)
     yield from zip(("hello", "challenge", "proof", "welcome"), shake(dialer, acceptor), strict=True)
-    yield from ((f"type of {key} in a peer's hello", type(value).__name__) for key, value in World()["A"].raft.hello_info().items())
+    yield from (
+        (f"type of {key} in a peer's hello", type(value).__name__)
+        for key, value in World()["A"].raft.hello_info().items()
+    )
 
 
 def raft() -> Samples:
@@ -125,7 +134,10 @@ def raft() -> Samples:
     yield "backup", backup.encode(backup.Backup(ID, 1, "a:1", 2, 3, ("a:1",), b"state"))
     header = journal_format.Header(1, 2, 3, 4, 5, b"mark", 6)
     for kind in ("ENTRY", "CUT", "HEAD", "RESET", "SEAL"):
-        yield f"journal record {kind}", journal_format.encode_record(header, 7, getattr(journal_format, kind), 8, 9, 10, b"data")
+        yield (
+            f"journal record {kind}",
+            journal_format.encode_record(header, 7, getattr(journal_format, kind), 8, 9, 10, b"data"),
+        )
     yield "entries of a reset", journal_format.encode_entries([(b"command", 1, 2)])
 
 
@@ -156,7 +168,9 @@ async def replies(env: FixedEnv) -> dict[str, Any]:
 async def data_directory(env: FixedEnv) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         storage = open_storage(env, directory, "process", segment_bytes=4096)
-        storage.meta.save(term=2, voted_for="a:1", cluster_id=ID, formed={"a:1": ID}, joined=True, no_vote_through=1, member_since=1)
+        storage.meta.save(
+            term=2, voted_for="a:1", cluster_id=ID, formed={"a:1": ID}, joined=True, no_vote_through=1, member_since=1
+        )
         storage.journal.add(b"command", 1, 2)
         saved = asyncio.get_running_loop().create_future()
         storage.snapshots.save(1, 2, b"state", saved.set_result)
@@ -179,5 +193,7 @@ async def _of_a_node() -> dict[str, Any]:
 
 def make(level: int, scripts: list[list[str]]) -> dict[str, Any]:
     """All samples, as this release writes them in a raft group of that level."""
-    found = dict([*definitions(), *table(scripts), *handshake(level), *raft(), *own_records()]) | asyncio.run(_of_a_node())
+    found = dict([*definitions(), *table(scripts), *handshake(level), *raft(), *own_records()]) | asyncio.run(
+        _of_a_node()
+    )
     return {name: value.hex() if isinstance(value, bytes) else value for name, value in found.items()}

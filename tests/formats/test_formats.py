@@ -23,13 +23,19 @@ def test_formats_change_only_with_a_new_level(level: int) -> None:
     if level < FORMAT_LEVEL:
         now = {name: value for name, value in now.items() if name in then["samples"]}
     # Requests that never enter the log may be added: an older node refuses them.
-    added = {f"{about} {code.name}" for code in set(Op) - LOGGED for about in ("Op", "arguments of")} - then["samples"].keys()
+    added = {f"{about} {code.name}" for code in set(Op) - LOGGED for about in ("Op", "arguments of")} - then[
+        "samples"
+    ].keys()
     assert {name: value for name, value in now.items() if name not in added} == then["samples"], ADVICE
 
 
 @pytest.mark.parametrize("level", LEVELS)
 def test_stored_snapshots_are_still_read(level: int) -> None:
-    snapshots = [bytes.fromhex(value) for name, value in stored(level)["samples"].items() if name.startswith("snapshot of the table")]
+    snapshots = [
+        bytes.fromhex(value)
+        for name, value in stored(level)["samples"].items()
+        if name.startswith("snapshot of the table")
+    ]
     assert snapshots
     for snapshot in snapshots:
         table = LeaseTable()

@@ -21,8 +21,33 @@ from tests.contract.support_backend import plain
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
 
 STORED = Path(__file__).with_name(f"jobs-{FORMAT}.json")
-STEPS = {"charge": Step("k1", 2, done=True, result={"id": "é"}), "mail": Step("k2", 2, 1, [Intent(7, "host:1", 5.5)], 60.0, 6.5)}
-ITEM = RunRecord("night:4", "b1", 1.5, 2, ["a"], 1000, 3, "in_doubt", 2, 9.5, "why", None, 4, STEPS, "night", 6, None, 0, 2.5, "host:1", 1)
+STEPS = {
+    "charge": Step("k1", 2, done=True, result={"id": "é"}),
+    "mail": Step("k2", 2, 1, [Intent(7, "host:1", 5.5)], 60.0, 6.5),
+}
+ITEM = RunRecord(
+    "night:4",
+    "b1",
+    1.5,
+    2,
+    ["a"],
+    1000,
+    3,
+    "in_doubt",
+    2,
+    9.5,
+    "why",
+    None,
+    4,
+    STEPS,
+    "night",
+    6,
+    None,
+    0,
+    2.5,
+    "host:1",
+    1,
+)
 RECORDS = {
     "run": RunRecord("night", "b1", 1.5, 2, after=4, aside=ITEM, misses=1),
     # Without the keys that were added since.
@@ -37,7 +62,12 @@ def samples() -> dict[str, Any]:
     with plain() as coordinator:
         ledger = Ledger(coordinator, "billing")
     claim: Any = SimpleNamespace(ledger=ledger, run=ITEM)
-    keys = [ledger.key("open", "night"), ledger.key("done", "é"), ledger.verdict_key(ITEM, "k2", 7), ledger.lease_name("night")]
+    keys = [
+        ledger.key("open", "night"),
+        ledger.key("done", "é"),
+        ledger.verdict_key(ITEM, "k2", 7),
+        ledger.lease_name("night"),
+    ]
     return {
         **{name: encode(record).decode() for name, record in RECORDS.items()},
         "keys": [*keys, ledger.bell, about_key("billing"), control_key("every day"), bell.KEY],
@@ -49,7 +79,9 @@ def samples() -> dict[str, Any]:
 
 
 def test_records_and_idempotency_keys_stay_as_they_are() -> None:
-    assert samples() == json.loads(STORED.read_text()), "open runs depend on these: see 'Change a format' in docs/contributing.md"
+    assert samples() == json.loads(STORED.read_text()), (
+        "open runs depend on these: see 'Change a format' in docs/contributing.md"
+    )
 
 
 @pytest.mark.parametrize("name", RECORDS)

@@ -18,7 +18,9 @@ def test_record_of_a_beat_entry() -> None:
     from tenure.integrations.celery import Scheduler
 
     scheduler = Scheduler(celery.Celery(set_as_current=False), lazy=True)
-    entry = scheduler.Entry("report", "tasks.report", last_run_at=NOON, total_run_count=3, schedule=60, app=scheduler.app)
+    entry = scheduler.Entry(
+        "report", "tasks.report", last_run_at=NOON, total_run_count=3, schedule=60, app=scheduler.app
+    )
     assert scheduler._key(entry) == "celery-beat/845e91831319e89c4d656bdb80c278ac"
     assert scheduler._encode(entry) == b"2027-01-01T12:00:00+00:00 3 None True"
 

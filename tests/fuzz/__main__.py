@@ -17,7 +17,9 @@ def _lasting(seconds: float) -> Callable[[int], bool]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description="Fuzz the readers of bytes from strangers and disks.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.fuzz", description="Fuzz the readers of bytes from strangers and disks."
+    )
     parser.add_argument("--seconds", type=float, default=10.0, help="for each target [10]")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"of {', '.join(TARGETS)}; all if none is named")
@@ -32,7 +34,9 @@ def main() -> int:
             sys.stdout.write(f"{error}\n  {error.__cause__!r}\n")
             status = 1
             continue
-        sys.stdout.write(f"{name}: {report.runs} inputs, {report.kept} kept, {report.features} features, nothing found\n")
+        sys.stdout.write(
+            f"{name}: {report.runs} inputs, {report.kept} kept, {report.features} features, nothing found\n"
+        )
         sys.stdout.flush()
     return status
 

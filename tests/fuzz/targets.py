@@ -326,7 +326,10 @@ def _read_secrets(data: bytes) -> object:
 
 
 def _secret_files() -> list[bytes]:
-    return [b"peer: " + b"p" * 16 + b"\nclient:" + b"c" * 32 + b"\n# note\nadmin: " + b"a" * 20, b"correct horse battery staple\n"]
+    return [
+        b"peer: " + b"p" * 16 + b"\nclient:" + b"c" * 32 + b"\n# note\nadmin: " + b"a" * 20,
+        b"correct horse battery staple\n",
+    ]
 
 
 def _all(*targets: Target) -> dict[str, Target]:
@@ -341,7 +344,13 @@ TARGETS = _all(
     Target("codec", _values, _read_value, watched=("tenure.cluster.protocol.codec",)),
     Target("request", _requests, _read_request, watched=("tenure.cluster.server.validation",)),
     Target("handshake", _shakes, _read_shake, watched=("tenure.cluster.net.handshake",)),
-    Target("journal", _journals, _read_journal, _mend_journal, ("tenure.cluster.storage.replay", "tenure.cluster.storage.journal_format")),
+    Target(
+        "journal",
+        _journals,
+        _read_journal,
+        _mend_journal,
+        ("tenure.cluster.storage.replay", "tenure.cluster.storage.journal_format"),
+    ),
     Target("meta", _metas, _read_meta, _mend_meta, ("tenure.cluster.storage.meta",)),
     Target("snapshot", _snapshots, _read_snapshot, _mend_snapshot, ("tenure.cluster.storage.snapshots",)),
     Target("secrets", _secret_files, _read_secrets, watched=("tenure.cluster.net.secrets",)),

@@ -105,7 +105,9 @@ def too_late(holds: Sequence[Hold], calls: Iterable[Call]) -> list[str]:
     known = {hold.token: hold for hold in holds}
     wrong = []
     for call in calls:
-        hold = known.get(call.about.get("token", 0)) if call.op in ("release", "extend") and call.result == "ok" else None
+        hold = (
+            known.get(call.about.get("token", 0)) if call.op in ("release", "extend") and call.result == "ok" else None
+        )
         if hold is None:
             continue
         for later in holds:

@@ -39,7 +39,11 @@ def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
 def stand_ins(program: str) -> str:
     """A page's leader, which prints more often, and says in which process it runs."""
     line = '__import__("os").write(1, b"prices refreshed by %d\\n" % __import__("os").getpid())'
-    return program.replace('print("prices refreshed", flush=True)', line).replace("sleep(1)", "sleep(0.1)").replace("wait(1)", "wait(0.1)")
+    return (
+        program.replace('print("prices refreshed", flush=True)', line)
+        .replace("sleep(1)", "sleep(0.1)")
+        .replace("wait(1)", "wait(0.1)")
+    )
 
 
 class Servers:
@@ -53,18 +57,30 @@ class Servers:
             (directory / name).write_text(text)
 
     def _words(self, line: str) -> list[str]:
-        return ["sh", "-c", "exec env " + re.sub(r"\b(uvicorn|gunicorn|flask) ", r"python -m \1 ", line.strip(), count=1)]
+        return [
+            "sh",
+            "-c",
+            "exec env " + re.sub(r"\b(uvicorn|gunicorn|flask) ", r"python -m \1 ", line.strip(), count=1),
+        ]
 
     def start(self, line: str) -> subprocess.Popen[bytes]:
         with (self._directory / "log").open("a") as log:
             place = self._directory
-            process = subprocess.Popen(self._words(line), cwd=place, env=self._environ, stdout=log, stderr=log, start_new_session=True)
+            process = subprocess.Popen(
+                self._words(line), cwd=place, env=self._environ, stdout=log, stderr=log, start_new_session=True
+            )
         self._started.append(process)
         return process
 
     def run(self, line: str, status: int = 0) -> str:
         ended = subprocess.run(
-            self._words(line), cwd=self._directory, env=self._environ, capture_output=True, text=True, timeout=60, check=False
+            self._words(line),
+            cwd=self._directory,
+            env=self._environ,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
         )
         assert ended.returncode == status, ended.stdout + ended.stderr
         return ended.stdout + ended.stderr

@@ -66,7 +66,9 @@ class Replicas:
 
     def __init__(self, group: NodeGroup, postgres: str, directory: Path) -> None:
         url = postgres.replace("postgresql:", "postgresql+psycopg:")
-        self.reader = Reader(directory, ports_of(group), DATABASE=url, GUNICORN_CMD_ARGS="--bind 127.0.0.1:0", HOME=str(directory))
+        self.reader = Reader(
+            directory, ports_of(group), DATABASE=url, GUNICORN_CMD_ARGS="--bind 127.0.0.1:0", HOME=str(directory)
+        )
         self.reader.save("alembic.ini", "[alembic]\nscript_location = migrations\n")
         self.reader.save("migrations/env.py", ENVIRONMENT)
         self.reader.save("migrations/versions/1.py", REVISION)
@@ -102,7 +104,9 @@ def test_three_replicas_start_together_and_alembic_runs_once(replicas: Replicas)
     assert replicas.calls() == 1
 
 
-def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes(replicas: Replicas, postgres: str) -> None:
+def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes(
+    replicas: Replicas, postgres: str
+) -> None:
     with psycopg.connect(postgres) as connection:
         connection.execute("SELECT pg_advisory_xact_lock(1)")
         first = replicas.start("schema-interrupted")
@@ -127,8 +131,12 @@ with tenure.connect(endpoints) as coordinator:
 
 
 @pytest.mark.shows("J5")
-@pytest.mark.parametrize(("form", "number"), [("once", signal.SIGKILL), ("once", signal.SIGTERM), ("gate", signal.SIGTERM)])
-def test_statement_that_outlives_its_client_is_applied_once(tenure_group: NodeGroup, postgres: str, form: str, number: int) -> None:
+@pytest.mark.parametrize(
+    ("form", "number"), [("once", signal.SIGKILL), ("once", signal.SIGTERM), ("gate", signal.SIGTERM)]
+)
+def test_statement_that_outlives_its_client_is_applied_once(
+    tenure_group: NodeGroup, postgres: str, form: str, number: int
+) -> None:
     tenure_group.start()
     name, endpoints = f"fix-{form}-{number}", tenure_group.endpoints
     once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "3", "--"]

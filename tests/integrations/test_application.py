@@ -68,7 +68,9 @@ def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, mo
         jobs.job(f"job-{name}", every=2, catch_up="latest", each=lambda run, after: [] if after else [1])(function)
         assert jobs.scheduled(f"scheduled-{name}", every=1)(function) is function
         assert jobs.leader(f"leader-{name}")(function) is function
-    expected = {(f"{kind}-{name}", 10, name == "def") for kind in ("job", "scheduled", "leader") for name in ("def", "async")}
+    expected = {
+        (f"{kind}-{name}", 10, name == "def") for kind in ("job", "scheduled", "leader") for name in ("def", "async")
+    }
     for _ in range(2):
         ran.clear()
         during_lifespan(jobs, lambda: len(ran) >= 6)
@@ -159,7 +161,10 @@ def test_work_that_awaited_something_cancelled_begins_again() -> None:
 def test_the_lease_carries_the_url_also_with_options() -> None:
     jobs = Tenure("local", url="http://web-1")
     jobs.leader("prices", lease_time=3)(idle)
-    during_lifespan(jobs, lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 3)])
+    during_lifespan(
+        jobs,
+        lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 3)],
+    )
 
 
 @pytest.mark.shows("J9")

@@ -300,7 +300,9 @@ def test_name_is_kept_for_a_job_that_runs_before_its_executor_has_counted_it() -
 @pytest.mark.shows("J15", "J16")
 @pytest.mark.parametrize("trouble", ["store", "pause"])
 @pytest.mark.parametrize("kind", ["BackgroundScheduler", "AsyncIOScheduler"])
-def test_long_job_holds_up_no_other_after_a_short_trouble(kind: str, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_job_holds_up_no_other_after_a_short_trouble(
+    kind: str, trouble: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from tenure.integrations import apscheduler
 
     may_end = threading.Event()
@@ -327,7 +329,9 @@ def test_long_job_holds_up_no_other_after_a_short_trouble(kind: str, trouble: st
             scheduler.pause()
             assert not scheduler.is_leader
             may_end.set()
-            await asyncio.to_thread(eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the name is released")
+            await asyncio.to_thread(
+                eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the name is released"
+            )
         finally:
             may_end.set()
             scheduler.shutdown()
@@ -344,7 +348,13 @@ def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeyp
     with tenure.local() as coordinator:
         first, second = (BackgroundScheduler(coordinator=coordinator, refresh=20) for _ in range(2))
         first.add_job(ran.append, args=[1], id="once")
-        second.add_job(ran.append, args=[2], id="once", misfire_grace_time=None, next_run_time=first.get_job("once").trigger.run_date)
+        second.add_job(
+            ran.append,
+            args=[2],
+            id="once",
+            misfire_grace_time=None,
+            next_run_time=first.get_job("once").trigger.run_date,
+        )
         first.start()
         eventually(lambda: list(coordinator.records.list("apscheduler/")), 10.0, "the run is written down")
         first.shutdown()
@@ -359,7 +369,9 @@ def test_the_program_of_the_page_runs(tmp_path: Path) -> None:
 
 
 def test_unit_test_of_the_page_passes(tmp_path: Path) -> None:
-    result = run_pytest(tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/apscheduler.md").items()})
+    result = run_pytest(
+        tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/apscheduler.md").items()}
+    )
     assert "1 passed" in result.stdout, result.stdout + result.stderr
 
 
@@ -376,7 +388,11 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         scheduler.remove_all_jobs()
         monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
         # Other processes still have their copies of the job in memory.
-        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 1, 5.0, "the record of the shared job is gone")
+        eventually(
+            lambda: len(list(coordinator.records.list("apscheduler/"))) == 1,
+            5.0,
+            "the record of the shared job is gone",
+        )
         scheduler.shutdown()
 
 
@@ -401,7 +417,9 @@ scheduler.shutdown()
 @pytest.mark.shows("J15")
 def test_forked_worker_can_shut_down_the_scheduler_of_its_master(tenure_group: NodeGroup) -> None:
     tenure_group.start()
-    printed = subprocess.check_output([sys.executable, "-c", FORKED, tenure_group.endpoints], env=environ(), text=True, timeout=30)
+    printed = subprocess.check_output(
+        [sys.executable, "-c", FORKED, tenure_group.endpoints], env=environ(), text=True, timeout=30
+    )
     assert printed == "the worker has stopped\nTrue\n"
 
 

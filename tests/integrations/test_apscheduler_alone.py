@@ -51,10 +51,22 @@ def in_memory(scheduler: Any, url: str) -> None:
     add(work, "cron", hour=2, minute=45, id="night", coalesce=False, misfire_grace_time=None, replace_existing=True)
     add(fail, "interval", hours=7, id="fails", name="other name", max_instances=2, replace_existing=True)
     add(work, "interval", hours=9, id="at-start", next_run_time=datetime.now(timezone.utc), replace_existing=True)
-    add(work, "interval", hours=3, id="ends", end_date=datetime.now(timezone.utc) + timedelta(hours=7), replace_existing=True)
+    add(
+        work,
+        "interval",
+        hours=3,
+        id="ends",
+        end_date=datetime.now(timezone.utc) + timedelta(hours=7),
+        replace_existing=True,
+    )
     add(work, "date", run_date=datetime.now(timezone.utc) + timedelta(hours=4), id="once", replace_existing=True)
     add(work, "interval", hours=1, id="paused", next_run_time=None, replace_existing=True)
-    add(work, OrTrigger([CronTrigger(hour=5, timezone=ZONE), CronTrigger(hour=6, timezone="UTC")]), id="or", replace_existing=True)
+    add(
+        work,
+        OrTrigger([CronTrigger(hour=5, timezone=ZONE), CronTrigger(hour=6, timezone="UTC")]),
+        id="or",
+        replace_existing=True,
+    )
     add(work, "interval", hours=11, id="no-executor", executor="missing", replace_existing=True)
     scheduler.scheduled_job("cron", hour=12, id="decorated")(work)
 
@@ -73,7 +85,10 @@ def configured(scheduler: Any, url: str) -> None:
         {
             "apscheduler.timezone": "America/New_York",
             "apscheduler.jobstores.stored": {"type": "sqlalchemy", "url": url},
-            "apscheduler.executors.small": {"class": "apscheduler.executors.pool:ThreadPoolExecutor", "max_workers": "1"},
+            "apscheduler.executors.small": {
+                "class": "apscheduler.executors.pool:ThreadPoolExecutor",
+                "max_workers": "1",
+            },
             "apscheduler.job_defaults.coalesce": "false",
             "apscheduler.job_defaults.max_instances": "3",
         }
@@ -185,7 +200,14 @@ class History:
             with started(scheduler, self.kind):
                 self.run(scheduler, first + timedelta(hours=end))
                 for job in scheduler.get_jobs():
-                    settings = job.name, job.trigger, job.next_run_time, job.misfire_grace_time, job.coalesce, job.max_instances
+                    settings = (
+                        job.name,
+                        job.trigger,
+                        job.next_run_time,
+                        job.misfire_grace_time,
+                        job.coalesce,
+                        job.max_instances,
+                    )
                     self.seen.append(f"{number} {settings}")
         return sorted(self.seen)
 
@@ -205,7 +227,9 @@ CASES += [("Blocking", "memory", SPRING), ("AsyncIO", "memory", AUTUMN), ("Async
 
 
 @pytest.mark.shows("J13", "J15", "J24")
-@pytest.mark.parametrize(("kind", "program", "first"), CASES, ids=lambda value: f"{value:%b}" if isinstance(value, datetime) else value)
+@pytest.mark.parametrize(
+    ("kind", "program", "first"), CASES, ids=lambda value: f"{value:%b}" if isinstance(value, datetime) else value
+)
 def test_scheduler_does_what_it_does_alone(
     kind: str, program: str, first: datetime, clock: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -223,8 +247,12 @@ def test_next_leader_repeats_no_job_of_the_memory_store(kind: str, clock: Any, t
 
     def release(scheduler: Any, url: str) -> None:
         scheduler.add_job(ran.append, "interval", seconds=10, args=["interval"], id="interval")
-        scheduler.add_job(ran.append, "cron", minute=8, jitter=20, args=["jitter"], id="jitter", misfire_grace_time=None)
-        scheduler.add_job(ran.append, "date", run_date=datetime.now(timezone.utc) + timedelta(seconds=79), args=["once"], id="once")
+        scheduler.add_job(
+            ran.append, "cron", minute=8, jitter=20, args=["jitter"], id="jitter", misfire_grace_time=None
+        )
+        scheduler.add_job(
+            ran.append, "date", run_date=datetime.now(timezone.utc) + timedelta(seconds=79), args=["once"], id="once"
+        )
 
     with tenure.local() as coordinator:
         history = History(clock, kind, tmp_path, coordinator)
@@ -245,13 +273,17 @@ def test_next_leader_repeats_no_job_of_the_memory_store(kind: str, clock: Any, t
 
 
 @pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"misfire_grace_time": 2}, 0)], ids=["default", "given"])
-def test_run_that_waited_for_a_leader_is_missed_only_if_you_say_so(options: dict[str, int], runs: int, clock: Any, tmp_path: Path) -> None:
+def test_run_that_waited_for_a_leader_is_missed_only_if_you_say_so(
+    options: dict[str, int], runs: int, clock: Any, tmp_path: Path
+) -> None:
     ran: list[int] = []
     with tenure.local() as coordinator:
         dead_leader = coordinator.acquire("apscheduler")
         assert dead_leader is not None
         history = History(clock, "Background", tmp_path, coordinator)
-        scheduler = history.make(lambda scheduler, url: scheduler.add_job(ran.append, "date", args=[1], id="once", **options))
+        scheduler = history.make(
+            lambda scheduler, url: scheduler.add_job(ran.append, "date", args=[1], id="once", **options)
+        )
         with started(scheduler, "Background"):
             clock.shift(3)
             dead_leader.release()

@@ -47,7 +47,11 @@ class Beats:
         self.reader = Reader(directory, ports_of(group), PYTHONUNBUFFERED="1")
         self.messages = directory / "messages"
         self.messages.mkdir()
-        values = {"DIRECTORY": repr(str(self.messages)), "CONTROL": repr(str(directory / "control")), "EVERY_S": str(EVERY_S)}
+        values = {
+            "DIRECTORY": repr(str(self.messages)),
+            "CONTROL": repr(str(directory / "control")),
+            "EVERY_S": str(EVERY_S),
+        }
         (directory / "app.py").write_text(re.sub("|".join(values), lambda found: values[found[0]], APP))
         self.running: list[Terminal] = []
 
@@ -111,7 +115,9 @@ def test_a_task_is_sent_once_although_the_reply_to_its_record_was_lost(monkeypat
         beat.close()
 
 
-def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from celery import Celery
 
     from tenure.integrations.celery import Scheduler
@@ -119,7 +125,9 @@ def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_n
     sent: list[str] = []
     monkeypatch.setattr(Scheduler, "apply_entry", lambda self, entry, producer: sent.append(entry.name))
     app = Celery("app", broker="memory://", set_as_current=False)
-    app.conf.beat_schedule = {"hourly": {"task": "app.hourly", "schedule": 3600.0, "last_run_at": app.now() - timedelta(hours=1)}}
+    app.conf.beat_schedule = {
+        "hourly": {"task": "app.hourly", "schedule": 3600.0, "last_run_at": app.now() - timedelta(hours=1)}
+    }
     with tenure.local() as coordinator:
         first, second = Scheduler(app=app), Scheduler(app=app)
         first._coordinator = second._coordinator = coordinator
@@ -136,7 +144,11 @@ def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_n
 def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -> None:
     for _ in range(3):
         beats.start()
-    eventually(lambda: all("celery.candidate name=celery-beat" in beat.printed() for beat in beats.running), 30.0, "no beat waits silently")
+    eventually(
+        lambda: all("celery.candidate name=celery-beat" in beat.printed() for beat in beats.running),
+        30.0,
+        "no beat waits silently",
+    )
     for _ in range(2):
         seen = len(beats.sent())
         eventually(lambda seen=seen: len(beats.sent()) >= seen + 4, 30.0, "tasks are sent")  # type: ignore[misc]
@@ -182,7 +194,9 @@ def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pyt
 @pytest.mark.parametrize("command", ["beat", "worker --beat -c 1"])
 def test_term_releases_the_name_of_beat(command: str, beats: Beats, tenure_group: NodeGroup) -> None:
     scheduler = "--scheduler tenure.integrations.celery:Scheduler"
-    terminal = beats.reader.start(f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info")
+    terminal = beats.reader.start(
+        f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info"
+    )
     eventually(lambda: "Sending due task tick" in terminal.printed(), 30.0, "it sends")
     with tenure.connect(tenure_group.endpoints) as coordinator, coordinator.watch("celery-beat") as changes:
         terminal.process.terminate()
@@ -246,7 +260,9 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
 
 def test_unit_tests_of_the_page_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_CONNECT", "local")
-    result = run_pytest(tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/celery.md").items()})
+    result = run_pytest(
+        tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/celery.md").items()}
+    )
     assert "2 passed" in result.stdout, result.stdout + result.stderr
 
 
@@ -260,21 +276,35 @@ FAILS_ONCE = """\
         threading.Event().wait(0.02)
     return f"""
 # What the page advises if you need ``min_lease_time``.
-WITH_MINIMUM = {"wait_time=0": "wait_time=0, min_lease_time=1", "retry_backoff=True": "retry_backoff=1, retry_jitter=False"}
+WITH_MINIMUM = {
+    "wait_time=0": "wait_time=0, min_lease_time=1",
+    "retry_backoff=True": "retry_backoff=1, retry_jitter=False",
+}
 
 
 @pytest.mark.shows("J18", "J21")
-@pytest.mark.parametrize("changes", [{}, pytest.param(WITH_MINIMUM, marks=pytest.mark.long)], ids=["page", "min_lease_time"])
-def test_retry_of_the_pages_task_runs_and_ends_before_its_worker(changes: dict[str, str], tenure_group: NodeGroup, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "changes", [{}, pytest.param(WITH_MINIMUM, marks=pytest.mark.long)], ids=["page", "min_lease_time"]
+)
+def test_retry_of_the_pages_task_runs_and_ends_before_its_worker(
+    changes: dict[str, str], tenure_group: NodeGroup, tmp_path: Path
+) -> None:
     tenure_group.start()
     (tmp_path / "messages").mkdir()
     (tmp_path / "app.py").write_text(WORKERS)
     program = examples("docs/integrations/celery.md")["tasks"]
-    for part, instead in {"connect(": f"connect({tenure_group.endpoints!r}, ", "    return f": FAILS_ONCE, **changes}.items():
+    for part, instead in {
+        "connect(": f"connect({tenure_group.endpoints!r}, ",
+        "    return f": FAILS_ONCE,
+        **changes,
+    }.items():
         assert part in program
         program = program.replace(part, instead)
     (tmp_path / "tasks.py").write_text(program)
-    with Reader(tmp_path, ports_of(tenure_group), PYTHONUNBUFFERED="1") as reader, tenure.connect(tenure_group.endpoints) as coordinator:
+    with (
+        Reader(tmp_path, ports_of(tenure_group), PYTHONUNBUFFERED="1") as reader,
+        tenure.connect(tenure_group.endpoints) as coordinator,
+    ):
         worker = reader.start("celery -A app call tasks.rebuild_index && exec celery -A app worker -c 2 -l info")
         eventually(lambda: "the retry began" in worker.printed(), 30.0, "the retry runs")
         worker.process.terminate()

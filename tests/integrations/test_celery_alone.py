@@ -45,7 +45,11 @@ class Lazy(beat.BeatLazyFunc):  # type: ignore[misc]
 def entries(**more: Any) -> dict[str, Any]:
     return {
         "morning": {"task": "shop.morning", "schedule": crontab(0, 9), "args": (1,), "kwargs": {"all": True}},
-        "night": {"task": "shop.night", "schedule": crontab(30, 2), "options": {"queue": "slow", "priority": 3, "expires": 60}},
+        "night": {
+            "task": "shop.night",
+            "schedule": crontab(30, 2),
+            "options": {"queue": "slow", "priority": 3, "expires": 60},
+        },
         "often": {"task": "shop.often", "schedule": timedelta(hours=5), "args": (Lazy(int, "7"),)},
         **more,
     }
@@ -72,7 +76,12 @@ def from_a_signal(app: Any) -> None:
 
 
 def as_in_django(app: Any) -> None:
-    values = {"TIMEZONE": "America/New_York", "BEAT_SCHEDULE": entries(), "BEAT_MAX_LOOP_INTERVAL": 600, "BEAT_SYNC_EVERY": 1}
+    values = {
+        "TIMEZONE": "America/New_York",
+        "BEAT_SCHEDULE": entries(),
+        "BEAT_MAX_LOOP_INTERVAL": 600,
+        "BEAT_SYNC_EVERY": 1,
+    }
     app.config_from_object({f"CELERY_{name}": value for name, value in values.items()}, namespace="CELERY")
 
 
@@ -93,13 +102,20 @@ PROGRAMS: dict[str, list[Release]] = {
     "settings": [settings()],
     "utc": [settings(timezone=None)],
     "no-cleanup": [settings(result_expires=None)],
-    "own-cleanup": [with_more(**{"celery.backend_cleanup": {"task": "celery.backend_cleanup", "schedule": crontab(0, 1)}})],
+    "own-cleanup": [
+        with_more(**{"celery.backend_cleanup": {"task": "celery.backend_cleanup", "schedule": crontab(0, 1)}})
+    ],
     "routes": [settings(task_routes={"shop.m*": {"queue": "early"}}, task_default_priority=5)],
     "signal": [from_a_signal],
     "namespace": [as_in_django],
     "nowfun": [with_more(tokyo={"task": "shop.tokyo", "schedule": schedule(11 * HOUR, nowfun=in_tokyo)})],
-    "last-run-given": [with_more(old={"task": "shop.old", "schedule": 30 * HOUR, "last_run_at": SPRING - timedelta(days=2)})],
-    "changed-entry": [settings(), with_more(morning={"task": "shop.renamed", "schedule": crontab(0, 11), "args": (2,)})],
+    "last-run-given": [
+        with_more(old={"task": "shop.old", "schedule": 30 * HOUR, "last_run_at": SPRING - timedelta(days=2)})
+    ],
+    "changed-entry": [
+        settings(),
+        with_more(morning={"task": "shop.renamed", "schedule": crontab(0, 11), "args": (2,)}),
+    ],
     "entry-comes-back": [settings(), without_the_morning],
     "changed-zone": [settings(), settings(timezone="Asia/Tokyo")],
 }
@@ -118,10 +134,14 @@ class Beats:
         self.clock, self.file = clock, str(directory / "schedule")
         self.sent: list[tuple[Any, ...]] = []
 
-    def note(self, body: Any, routing_key: str, headers: dict[str, Any], properties: dict[str, Any], **others: Any) -> None:
+    def note(
+        self, body: Any, routing_key: str, headers: dict[str, Any], properties: dict[str, Any], **others: Any
+    ) -> None:
         kept = {name: value for name, value in headers.items() if name not in ("id", "root_id", "expires")}
         at = datetime.now(timezone.utc).isoformat(timespec="minutes")
-        self.sent.append((at, headers["task"], repr(body), routing_key, properties.get("priority"), bool(headers["expires"]), kept))
+        self.sent.append(
+            (at, headers["task"], repr(body), routing_key, properties.get("priority"), bool(headers["expires"]), kept)
+        )
 
     def start(self, release: Release, scheduler: str) -> Any:
         app = celery.Celery("shop", broker="memory://")
@@ -153,7 +173,9 @@ def beats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
     with ExitStack() as stack:
         coordinator = stack.enter_context(tenure.local())
         # Beat closes what it has opened, and the records must outlive it.
-        shared = type("Shared", (), {"close": lambda self: None, "__getattr__": lambda self, name: getattr(coordinator, name)})()
+        shared = type(
+            "Shared", (), {"close": lambda self: None, "__getattr__": lambda self, name: getattr(coordinator, name)}
+        )()
         monkeypatch.setattr(integration, "connect_as_configured", lambda settings: shared)
         monkeypatch.setattr(integration, "LeaderLatch", lambda _, options: tenure.LeaderLatch(coordinator, options))
         stack.callback(celery.current_app._get_current_object().set_current)
@@ -166,7 +188,9 @@ def beats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
 @pytest.mark.shows("J12", "J15", "J24")
 @pytest.mark.parametrize("first", [SPRING, AUTUMN], ids=["spring", "autumn"])
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_beat_sends_what_it_sends_alone(program: str, first: datetime, beats: Beats, caplog: pytest.LogCaptureFixture) -> None:
+def test_beat_sends_what_it_sends_alone(
+    program: str, first: datetime, beats: Beats, caplog: pytest.LogCaptureFixture
+) -> None:
     alone = beats.history(PROGRAMS[program], ALONE, first)
     assert len(alone) > 15
     assert beats.history(PROGRAMS[program], WITH_TENURE, first) == alone
@@ -192,10 +216,14 @@ def test_beats_that_take_over_send_what_one_beat_sends(first: datetime, beats: B
 @pytest.mark.shows("J17")
 def test_leader_that_waits_for_the_broker_steps_down(beats: Beats, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(integration, "STUCK_S", 0.05)
-    first, second = (beats.start(settings(beat_schedule={"a": {"task": "a", "schedule": 60}}), WITH_TENURE) for _ in range(2))
+    first, second = (
+        beats.start(settings(beat_schedule={"a": {"task": "a", "schedule": 60}}), WITH_TENURE) for _ in range(2)
+    )
     first.tick()
     beats.clock.shift(61)
-    monkeypatch.setattr(first, "_reach_broker", lambda: eventually(lambda: second.tick() > 0, 10.0, "the other beat leads"))
+    monkeypatch.setattr(
+        first, "_reach_broker", lambda: eventually(lambda: second.tick() > 0, 10.0, "the other beat leads")
+    )
     first.tick()
     first.close()
     second.close()

@@ -49,10 +49,14 @@ def project(tmp_path: Path) -> Path:
     (tmp_path / "wsgi.py").write_text(FILES["wsgi"])
     (tmp_path / "shop" / "jobs.py").write_text(FILES["jobs"])
     (tmp_path / "shop" / "tests.py").write_text(FILES["tests"])
-    (tmp_path / "manage.py").write_text("from django.core.management import execute_from_command_line\nexecute_from_command_line()\n")
+    (tmp_path / "manage.py").write_text(
+        "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
+    )
     (tmp_path / "shop" / "models.py").write_text(FILES["models"])
     (commands / "import_stock.py").write_text(FILES["import_stock"])
-    slow = FILES["import_stock"].replace('return "stock imported"', 'print("began", flush=True); input(); return "slowly"')
+    slow = FILES["import_stock"].replace(
+        'return "stock imported"', 'print("began", flush=True); input(); return "slowly"'
+    )
     (commands / "slow.py").write_text(slow)
     return tmp_path
 
@@ -61,7 +65,13 @@ def start(project: Path, nodes: str, *arguments: str) -> subprocess.Popen[str]:
     variables = {"DJANGO_SETTINGS_MODULE": "settings", "TENURE_CONNECT": nodes, "TENURE_TIMEOUT": "2"}
     pipe = subprocess.PIPE
     return subprocess.Popen(
-        [sys.executable, "-m", *arguments], cwd=project, env=environ(variables), stdin=pipe, stdout=pipe, stderr=pipe, text=True
+        [sys.executable, "-m", *arguments],
+        cwd=project,
+        env=environ(variables),
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        text=True,
     )
 
 
@@ -77,7 +87,10 @@ def test_a_command_runs_once_at_a_time(project: Path, tenure_group: NodeGroup) -
     assert first.communicate("\n", timeout=30)[0] == "slowly\n"
     assert waiting.communicate("\n", timeout=30)[0] == "began\nslowly\n"
     assert (first.returncode, waiting.returncode) == (0, 0)
-    assert start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)[0] == "stock imported\n"
+    assert (
+        start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)[0]
+        == "stock imported\n"
+    )
 
 
 def test_a_command_without_nodes_says_so(project: Path) -> None:
@@ -189,13 +202,19 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
     (project / "asgi.py").write_text(ASGI)
     variables = environ({"DJANGO_SETTINGS_MODULE": "settings", "TENURE_CONNECT": tenure_group.endpoints})
     with log.open("w") as output:
-        server = subprocess.Popen([*command, *arguments], cwd=project, env=variables, stdout=output, stderr=output, start_new_session=True)
+        server = subprocess.Popen(
+            [*command, *arguments], cwd=project, env=variables, stdout=output, stderr=output, start_new_session=True
+        )
     try:
         eventually(lambda: runs.exists() and runs.read_text(), 30.0, "the function runs")
         eventually(lambda: answers(port), 30.0, "the site answers")
         if program == "uwsgi":
             # A worker of uWSGI misses a signal that comes before it accepts, also without tenure.
-            eventually(lambda: log.read_text().count("(accepting)") == (4 if name == "uwsgi" else 1), 30.0, "all workers have started")
+            eventually(
+                lambda: log.read_text().count("(accepting)") == (4 if name == "uwsgi" else 1),
+                30.0,
+                "all workers have started",
+            )
         if "--preload" in arguments or name == "uwsgi":
             assert (project / "threads").read_text() == "1\n"
             assert int(runs.read_text().split()[2]) != server.pid
@@ -205,7 +224,11 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
             server.wait(1.0)
         (project / "may-end").touch()
         if "--max-requests" in arguments:
-            eventually(lambda: len({line.split()[2] for line in runs.read_text().splitlines()}) > 1, 30.0, "the next worker goes on")
+            eventually(
+                lambda: len({line.split()[2] for line in runs.read_text().splitlines()}) > 1,
+                30.0,
+                "the next worker goes on",
+            )
             server.terminate()
         server.wait(30)
     finally:
@@ -214,7 +237,9 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
         server.wait()
     lines = [line.split() for line in runs.read_text().splitlines()]
     times = list(dict.fromkeys(due for _, due, _ in lines))
-    assert [line[:2] for line in lines] == [[word, due] for due in times for word in ("began", "ended")], log.read_text()
+    assert [line[:2] for line in lines] == [[word, due] for due in times for word in ("began", "ended")], (
+        log.read_text()
+    )
     with tenure.connect(tenure_group.endpoints) as coordinator:
         assert coordinator.state("held").leader is None
 
@@ -263,10 +288,14 @@ WITHOUT_THE_HOOK = "from gunicorn.arbiter import Arbiter; del Arbiter.spawn_work
     [(IN_A_MASTER, "every=0", "every"), (WITHOUT_THE_HOOK, "every=1", "release of gunicorn")],
     ids=["bad-argument", "hook-is-gone"],
 )
-def test_schedules_that_would_never_start_are_refused_at_import(before: str, every: str, complaint: str, project: Path) -> None:
+def test_schedules_that_would_never_start_are_refused_at_import(
+    before: str, every: str, complaint: str, project: Path
+) -> None:
     (project / "wsgi.py").write_text(before + FILES["wsgi"])
     (project / "shop" / "jobs.py").write_text(FILES["jobs"].replace("every=60", every))
-    error = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
+    error = (
+        start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
+    )
     assert "UsageError" in error
     assert complaint in error
 
@@ -317,7 +346,9 @@ def test_job_runs_on_a_callers_connection_and_in_a_worker(project: Path) -> None
     (project / "shop" / "jobs.py").write_text(JOB)
     (project / "counting.py").write_text(COUNT)
     printed, complaint = start(project, "local", "counting").communicate(timeout=60)
-    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], complaint
+    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], (
+        complaint
+    )
 
 
 def reader(project: Path, more: str = "") -> Servers:
@@ -373,7 +404,9 @@ def test_releases_that_link_to_one_sqlite_file_share_their_records(tmp_path: Pat
     urls = set()
     for release in (tmp_path / "old.sqlite3", tmp_path / "new.sqlite3"):
         release.symlink_to(tmp_path / "shared.sqlite3")
-        urls.add(url_of(SimpleNamespace(vendor="sqlite", settings_dict={"NAME": release}, is_in_memory_db=lambda: False)))
+        urls.add(
+            url_of(SimpleNamespace(vendor="sqlite", settings_dict={"NAME": release}, is_in_memory_db=lambda: False))
+        )
     assert len(urls) == 1
 
 
@@ -427,7 +460,9 @@ for setting in ({}, {"CONECT": "local"}, {"CONNECT": "nosuch://x"}, "local", {"C
 def test_system_checks_find_bad_settings(project: Path) -> None:
     (project / "checking.py").write_text(CHECKS)
     printed, complaint = start(project, "", "checking").communicate(timeout=60)
-    assert printed.splitlines() == ["tenure.W001", "tenure.E001", "tenure.E001", "tenure.E001", "tenure.W002", ""], complaint
+    assert printed.splitlines() == ["tenure.W001", "tenure.E001", "tenure.E001", "tenure.E001", "tenure.W002", ""], (
+        complaint
+    )
 
 
 SCHEDULERS = """
@@ -458,11 +493,19 @@ def test_beat_and_apscheduler_read_the_setting_of_django(project: Path) -> None:
 @pytest.mark.parametrize(
     ("vendor", "given", "url"),
     [
-        ("postgresql", {"PASSWORD": "p@ss/?", "HOST": "db", "PORT": 6432}, "postgresql://ada:p%40ss%2F%3F@db/shop?port=6432"),
+        (
+            "postgresql",
+            {"PASSWORD": "p@ss/?", "HOST": "db", "PORT": 6432},
+            "postgresql://ada:p%40ss%2F%3F@db/shop?port=6432",
+        ),
         ("postgresql", {"HOST": "/run/pg", "OPTIONS": {"pool": True}}, "postgresql://ada@%2Frun%2Fpg/shop"),
         ("postgresql", {"USER": "", "NAME": "", "OPTIONS": {"service": "a b"}}, "postgresql:///?service=a%20b"),
         ("postgresql", {"OPTIONS": {"assume_role": "r"}}, "postgresql://ada@/shop?options=-c%20role%3Dr"),
-        ("mysql", {"HOST": "::1", "PORT": "3307", "OPTIONS": {"ssl": {"ca": "ca"}, "charset": "x"}}, "mysql://ada@[::1]:3307/shop?ssl-ca=ca"),
+        (
+            "mysql",
+            {"HOST": "::1", "PORT": "3307", "OPTIONS": {"ssl": {"ca": "ca"}, "charset": "x"}},
+            "mysql://ada@[::1]:3307/shop?ssl-ca=ca",
+        ),
         ("mysql", {"HOST": "/run/my"}, "mysql://ada@localhost/shop?unix_socket=%2Frun%2Fmy"),
         ("mysql", {"OPTIONS": {"read_default_file": "my.cnf"}}, None),
         ("oracle", {}, None),

@@ -81,7 +81,9 @@ for made, arguments in CASES:
 def test_commands_do_what_they_do_alone(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     alone, with_tenure = (
-        subprocess.check_output([sys.executable, "-c", PROGRAM, form, tenure_group.endpoints], cwd=tmp_path, env=environ(), text=True)
+        subprocess.check_output(
+            [sys.executable, "-c", PROGRAM, form, tenure_group.endpoints], cwd=tmp_path, env=environ(), text=True
+        )
         for form in ("alone", "tenure")
     )
     assert (alone.count("returned"), alone.count("raised")) == (20, 10), alone

@@ -45,7 +45,11 @@ def test_laptop_runs_the_job_in_one_worker_and_shows_it(tmp_path: Path) -> None:
         line = typed("docs/integrations/fastapi.md", "uvicorn shop:app")
         servers.start(f"{line.strip().replace('--workers 4', '--workers 2')} --port {port}")
         servers.wait_for("prices refreshed")
-        eventually(lambda: status(f"{url}/") == 200 and "billing" in httpx.get(f"{url}/api/jobs").text, 30.0, "the page shows the job")
+        eventually(
+            lambda: status(f"{url}/") == 200 and "billing" in httpx.get(f"{url}/api/jobs").text,
+            30.0,
+            "the page shows the job",
+        )
         servers.run("TENURE_CONNECT=sqlite:///tenure.db python -m tenure jobs run billing")
         servers.wait_for("charged 3")
         assert servers.log().count("charged") == 3
@@ -92,10 +96,15 @@ def test_async_job_of_the_page_needs_nobody_after_a_crash(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     "command",
-    ["uvicorn routes:app --port PORT --workers 2", "gunicorn routes:app -b 127.0.0.1:PORT -w 2 --preload -k uvicorn_worker.UvicornWorker"],
+    [
+        "uvicorn routes:app --port PORT --workers 2",
+        "gunicorn routes:app -b 127.0.0.1:PORT -w 2 --preload -k uvicorn_worker.UvicornWorker",
+    ],
     ids=["uvicorn", "gunicorn"],
 )
-def test_the_work_runs_in_one_worker_and_goes_on_when_that_is_killed(command: str, tenure_group: NodeGroup, tmp_path: Path) -> None:
+def test_the_work_runs_in_one_worker_and_goes_on_when_that_is_killed(
+    command: str, tenure_group: NodeGroup, tmp_path: Path
+) -> None:
     tenure_group.start()
     with Servers(tmp_path, {**FILES, "shop.py": stand_ins(FILES["shop.py"])}) as servers:
         url = serve(servers, command, tenure_group.endpoints)

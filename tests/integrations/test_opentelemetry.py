@@ -36,7 +36,11 @@ def test_each_run_is_a_span_with_its_ending() -> None:
         assert flush()
     good, failed = spans.get_finished_spans()
     assert good.attributes is not None
-    assert (good.name, good.attributes["tenure.name"], good.attributes["tenure.ended"]) == ("lead", "report", "completed")
+    assert (good.name, good.attributes["tenure.name"], good.attributes["tenure.ended"]) == (
+        "lead",
+        "report",
+        "completed",
+    )
     assert good.status.is_ok
     assert not failed.status.is_ok
     assert failed.events[0].name == "exception"

@@ -18,7 +18,10 @@ pytest.importorskip("periodiq", reason="needs the dependency group schedulers")
 
 pytestmark = pytest.mark.long
 
-LINES = [*typed("docs/integrations/others.md", "tenure lock").splitlines(), typed("docs/integrations/celery.md", "tenure lock")]
+LINES = [
+    *typed("docs/integrations/others.md", "tenure lock").splitlines(),
+    typed("docs/integrations/celery.md", "tenure lock"),
+]
 RQ = """
 import os, rq.cron
 rq.cron.register(os.getpid, "default", interval=60)
@@ -70,7 +73,9 @@ APPLICATIONS = {
 def reader(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Reader]:
     needs("redis-server")
     (port,) = free_ports(1)
-    with Reader(tmp_path, [port], TENURE_CONNECT=tenure_group.endpoints, RQ_REDIS_URL=f"redis://127.0.0.1:{port}") as reader:
+    with Reader(
+        tmp_path, [port], TENURE_CONNECT=tenure_group.endpoints, RQ_REDIS_URL=f"redis://127.0.0.1:{port}"
+    ) as reader:
         the_one_of([reader.start(f"redis-server --bind 127.0.0.1 --port {port}")], "Ready to accept connections")
         # Two lines wait for the next minute. Here it is a second away.
         reader.save("date", "#!/bin/sh\necho 119")
@@ -78,7 +83,9 @@ def reader(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Reader]:
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: line.split()[2])
-def test_the_scheduler_waits_for_the_name_and_then_sends(line: str, reader: Reader, tenure_coordinator: tenure.Coordinator) -> None:
+def test_the_scheduler_waits_for_the_name_and_then_sends(
+    line: str, reader: Reader, tenure_coordinator: tenure.Coordinator
+) -> None:
     name = line.split()[2]
     file, text, key = APPLICATIONS[name]
     reader.save(file, text)

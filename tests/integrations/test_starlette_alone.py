@@ -92,13 +92,17 @@ APPLICATIONS: dict[str, Callable[[Parts], Any]] = {
     "plain": lambda parts: Starlette(routes=parts.routes(), lifespan=parts.lifespan()),
     "state": lambda parts: Starlette(routes=parts.routes(), lifespan=parts.own(parts.lifespan())),
     "bare-router": lambda parts: Router(parts.routes(), lifespan=parts.lifespan()),
-    "mounted": lambda parts: Starlette(routes=[Mount("/shop", Starlette(routes=parts.routes()))], lifespan=parts.lifespan()),
+    "mounted": lambda parts: Starlette(
+        routes=[Mount("/shop", Starlette(routes=parts.routes()))], lifespan=parts.lifespan()
+    ),
     "on-event": lambda parts: parts.api(parts.lifespan()),
     "on-event-fails": failing,
     "on-event-ignored": lambda parts: parts.api(parts.own(parts.lifespan())),
     "router-with-handlers": lambda parts: parts.api(parts.lifespan(), parts.with_handlers(fastapi.APIRouter())),
     "router-with-state": lambda parts: parts.api(parts.lifespan(), fastapi.APIRouter(lifespan=parts.own())),
-    "routers-that-lead": lambda parts: parts.api(None, *(fastapi.APIRouter(lifespan=parts.lifespan(name)) for name in "ab")),
+    "routers-that-lead": lambda parts: parts.api(
+        None, *(fastapi.APIRouter(lifespan=parts.lifespan(name)) for name in "ab")
+    ),
 }
 
 
@@ -117,7 +121,18 @@ async def serve(app: Any, parts: Parts) -> None:
     if parts.seen[-1] == "lifespan.startup.complete":
         for leads in parts.leading.values():
             await asyncio.wait_for(leads.wait(), 10)
-        await app({"type": "http", "method": "GET", "path": "/shop/prices", "query_string": b"", "headers": [], "state": state}, None, note)
+        await app(
+            {
+                "type": "http",
+                "method": "GET",
+                "path": "/shop/prices",
+                "query_string": b"",
+                "headers": [],
+                "state": state,
+            },
+            None,
+            note,
+        )
         asked.put_nowait({"type": "lifespan.shutdown"})
         await note(await answered.get())
     await note(repr(await asyncio.gather(running, return_exceptions=True)))

@@ -14,7 +14,11 @@ directory = Path(sys.argv[2])
 
 def tenants(run: Run, after: str | None) -> list[str]:
     """The loop waits for more tenants until it has passed ``zz``, the last one."""
-    while not (page := sorted(path.name for path in (directory / "tenants").glob(f"{run.id}-*") if path.name > (after or ""))[:5]):
+    while not (
+        page := sorted(path.name for path in (directory / "tenants").glob(f"{run.id}-*") if path.name > (after or ""))[
+            :5
+        ]
+    ):
         if after == f"{run.id}-zz":
             break
         time.sleep(0.01)

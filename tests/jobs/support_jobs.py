@@ -52,12 +52,16 @@ def states(coordinator: tenure.Coordinator, name: str = "job") -> dict[str, str]
     return {run.id: run.state for run in coordinator.jobs.runs(name)}
 
 
-def stepping(coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any) -> Job:
+def stepping(
+    coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any
+) -> Job:
     """One process's copy of a job with one step."""
     return tenure.job(coordinator, "job", version=version, options=QUICK)(lambda run: run.step(step, do, **terms))
 
 
-def before_write(monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1) -> None:
+def before_write(
+    monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1
+) -> None:
     put, left = Records.put, [times]
 
     def interrupted(self: Records, key: str, value: bytes, **options: Any) -> Any:

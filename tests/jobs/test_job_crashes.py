@@ -95,7 +95,9 @@ class Billing:
                 for doubt in (run.doubt for run in runs if run.doubt):
                     self.doubts += 1
                     found = self.service.by_key.get(doubt.key)
-                    self.coordinator.jobs.resolve("job", doubt.id, done=found is not None, result=found, token=doubt.token)
+                    self.coordinator.jobs.resolve(
+                        "job", doubt.id, done=found is not None, result=found, token=doubt.token
+                    )
         raise AssertionError(f"unfinished: {list(self.coordinator.jobs.runs())}")
 
     def check(self, people: list[int], kind: str, chosen: tuple[int, ...]) -> None:
@@ -105,7 +107,9 @@ class Billing:
         assert kind != "knows keys" or not self.doubts, chosen
 
 
-def submitted(backend: Callable[[], tenure.Coordinator], faults: Faults, count: int, kind: str, people: list[int]) -> int:
+def submitted(
+    backend: Callable[[], tenure.Coordinator], faults: Faults, count: int, kind: str, people: list[int]
+) -> int:
     cases = 0
     for chosen in faults.each(count):
         with backend() as coordinator:

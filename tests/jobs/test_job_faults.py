@@ -94,7 +94,9 @@ def test_sender_that_loses_its_lease_before_the_call_says_so_and_does_not_call(t
     assert charges.effects == {"ada": 1}
 
 
-def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ids: list[str] = []
     job = tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id))
     sleeper, other = JobDriver(job), JobDriver(job)
@@ -131,19 +133,26 @@ def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fa
         calls.append(tenure_fake.clock.now())
         raise TimeoutError
 
-    job = tenure.job(tenure_fake, "job", options=tenure.JobOptions(tries=50))(lambda run: run.step("charge", times_out, key_lasts=100))
+    job = tenure.job(tenure_fake, "job", options=tenure.JobOptions(tries=50))(
+        lambda run: run.step("charge", times_out, key_lasts=100)
+    )
     with JobDriver(job) as driver:
         driver.run("a")
         driver.advance(3600)
     assert only(tenure_fake).state == "in_doubt"
     assert calls[-1] - calls[0] < 90
-    assert all(0.49 <= (later - earlier) / 2**number <= 1.01 for number, (earlier, later) in enumerate(itertools.pairwise(calls)))
+    assert all(
+        0.49 <= (later - earlier) / 2**number <= 1.01
+        for number, (earlier, later) in enumerate(itertools.pairwise(calls))
+    )
     assert len(calls) >= 7
 
 
 @pytest.mark.parametrize("repeated", [True, False])
 @pytest.mark.shows("K3")
-def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(tenure_fake: FakeCoordinator, repeated: bool) -> None:
+def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
+    tenure_fake: FakeCoordinator, repeated: bool
+) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges, key_lasts=100)
 
@@ -164,7 +173,9 @@ def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coo
     assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]  # the run is open
 
 
-def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(coordinator: tenure.Coordinator) -> None:
+def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(
+    coordinator: tenure.Coordinator,
+) -> None:
     job = stepping(coordinator, lambda key: 1 / 0, key_lasts=math.inf)
     assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
     stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]  # the run is open
@@ -220,7 +231,9 @@ def test_begun_item_is_finished_although_it_has_left_the_list(tenure_fake: FakeC
 
 
 def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordinator) -> None:
-    job = tenure.job(coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [])(lambda run, item: 1 / 0)
+    job = tenure.job(coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [])(
+        lambda run, item: 1 / 0
+    )
     job.submit("a:1")
     assert job.run("a").state == "failed"
     assert job.run("a:1").state == "done"
@@ -235,13 +248,17 @@ def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordin
 @pytest.mark.shows("K5")
 def test_submit_of_a_running_id_changes_nothing(coordinator: tenure.Coordinator) -> None:
     answers: list[object] = []
-    job: Job = tenure.job(coordinator, "job")(lambda run, *args: answers.extend([job.submit("a", 2), job.run("a").state, args]))
+    job: Job = tenure.job(coordinator, "job")(
+        lambda run, *args: answers.extend([job.submit("a", 2), job.run("a").state, args])
+    )
     assert job.run("a", 1).state == "done"
     assert answers == [False, "running", (1,)]
 
 
 @pytest.mark.shows("K6")
-def test_submit_while_the_same_id_finishes_does_not_run_it_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submit_while_the_same_id_finishes_does_not_run_it_again(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     charges = Charges()
     job = stepping(coordinator, charges)
     before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: job.run("a"))
@@ -272,7 +289,9 @@ def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenur
 
 @pytest.mark.parametrize("instead", [lambda run: None, lambda run: run.step("pay", kill)])
 @pytest.mark.shows("K9")
-def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(coordinator: tenure.Coordinator, instead: Any) -> None:
+def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(
+    coordinator: tenure.Coordinator, instead: Any
+) -> None:
     crash(stepping(coordinator, kill, key_lasts=DAY))
     tenure.job(coordinator, "job")(instead).run("a")
     assert doubt_of(coordinator).step == "charge"
@@ -341,7 +360,9 @@ def test_sender_that_answers_first_stops_a_person_and_a_repeat(tenure_fake: Fake
 
 
 @pytest.mark.shows("K11")
-def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     crash(stepping(tenure_fake, kill))
     put = Records.put
 
@@ -357,7 +378,9 @@ def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(tenure_fake
 @pytest.mark.shows("K11")
 def test_stale_answer_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
     """On a backend where each name counts its own tokens, an item's own run meets the tokens of its loop again."""
-    job = tenure.job(coordinator, "job", each=pages([1]), options=QUICK)(lambda run, item: run.step("charge", lambda key: 1 / 0))
+    job = tenure.job(coordinator, "job", each=pages([1]), options=QUICK)(
+        lambda run, item: run.step("charge", lambda key: 1 / 0)
+    )
     job.run("a")
     tokens: list[int] = []
     for _ in range(3):
@@ -398,7 +421,9 @@ def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: py
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_go_back"))
         assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
         assert stepping(coordinator, str, key_lasts=DAY).run("b").state == "done"
-        accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(lambda run: run.step("mail", str))
+        accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(
+            lambda run: run.step("mail", str)
+        )
         assert accepts.run("c").state == "done"
 
 
@@ -417,7 +442,11 @@ def test_id_is_forgotten_after_keep_unless_an_open_run_needs_it(tenure_fake: Fak
         assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
         driver.advance(0)
         driver.advance(110)
-    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == ["job/about/job", "job/bell/job", "job/swept/job"]
+    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == [
+        "job/about/job",
+        "job/bell/job",
+        "job/swept/job",
+    ]
 
 
 def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> None:
@@ -430,7 +459,9 @@ def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> N
 
 
 @pytest.mark.parametrize("result", ["x" * 5000, object(), math.nan], ids=["large", "object", "nan"])
-def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(tenure_local: tenure.Coordinator, result: object) -> None:
+def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(
+    tenure_local: tenure.Coordinator, result: object
+) -> None:
     calls: list[str] = []
     job = stepping(tenure_local, lambda key: calls.append(key) or result)  # type: ignore[func-returns-value]
     assert job.run("a").state == "failed"
@@ -439,9 +470,13 @@ def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(tenu
 
 
 @pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 12)], ids=["count", "size"])
-def test_step_without_room_for_its_result_is_not_called(tenure_local: tenure.Coordinator, result: str, most: int) -> None:
+def test_step_without_room_for_its_result_is_not_called(
+    tenure_local: tenure.Coordinator, result: str, most: int
+) -> None:
     done: list[object] = []
-    job = tenure.job(tenure_local, "job")(lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)])  # type: ignore[func-returns-value]
+    job = tenure.job(tenure_local, "job")(
+        lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)]
+    )  # type: ignore[func-returns-value]
     assert ("no room" in str(job.run("a").error), len(done)) == (True, most)
 
 
@@ -461,7 +496,9 @@ async def _never(key: str) -> None:
     ],
 )
 @pytest.mark.shows("K9")
-def test_mistake_in_the_function_fails_the_run_at_once(tenure_local: tenure.Coordinator, function: Any, error: str) -> None:
+def test_mistake_in_the_function_fails_the_run_at_once(
+    tenure_local: tenure.Coordinator, function: Any, error: str
+) -> None:
     state = tenure.job(tenure_local, "job")(function).run("a")
     assert (state.state, error in str(state.error)) == ("failed", True)
 

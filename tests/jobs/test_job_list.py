@@ -32,14 +32,20 @@ def a_job(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch
 
 
 @contextlib.contextmanager
-def a_schedule(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def a_schedule(
+    coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[str]:
     with tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=every)(lambda due: work()):
         yield "report"
 
 
 @contextlib.contextmanager
-def apscheduler(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    scheduler = pytest.importorskip("tenure.integrations.apscheduler", exc_type=ImportError).BackgroundScheduler(coordinator=coordinator)
+def apscheduler(
+    coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[str]:
+    scheduler = pytest.importorskip("tenure.integrations.apscheduler", exc_type=ImportError).BackgroundScheduler(
+        coordinator=coordinator
+    )
     scheduler.add_job(work, "interval", seconds=every, id="the report")
     scheduler.add_job(print, "date", run_date=datetime.now(timezone.utc) + timedelta(days=1), id="not periodic")
     scheduler.start()
@@ -53,7 +59,11 @@ def apscheduler(coordinator: tenure.Coordinator, every: float, work: Work, monke
 def celery(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     integration = pytest.importorskip("tenure.integrations.celery", exc_type=ImportError)
     app = pytest.importorskip("celery").Celery("shop", broker="memory://", set_as_current=False)
-    app.conf.update(result_expires=None, tenure_beat_name="shop", beat_schedule={"the report": {"task": "report", "schedule": every}})
+    app.conf.update(
+        result_expires=None,
+        tenure_beat_name="shop",
+        beat_schedule={"the report": {"task": "report", "schedule": every}},
+    )
     monkeypatch.setattr(integration, "connect_as_configured", lambda settings: coordinator)
     monkeypatch.setattr(app, "send_task", lambda *args, **options: work())
     scheduler, stop = integration.Scheduler(app), threading.Event()
@@ -90,7 +100,11 @@ def test_work_is_listed_when_it_starts_and_runs_once_for_each_request(
         eventually(lambda: jobs.state(name).next_run, 20)
         state = jobs.state(name)
         assert (jobs.names(), state.kind, state.runs, bool(state.times)) == ([name], kind, (), True)
-        assert timedelta(0) < (state.next_run or datetime.min) - datetime.now(timezone.utc) <= timedelta(days=300, seconds=1)
+        assert (
+            timedelta(0)
+            < (state.next_run or datetime.min) - datetime.now(timezone.utc)
+            <= timedelta(days=300, seconds=1)
+        )
         jobs.pause(name)
         for count in (1, 2):
             jobs.run_now(name)
@@ -102,7 +116,9 @@ def test_work_is_listed_when_it_starts_and_runs_once_for_each_request(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_pause_leaves_times_out_until_resume(tenure_local: tenure.Coordinator, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_leaves_times_out_until_resume(
+    tenure_local: tenure.Coordinator, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     jobs, runs = tenure_local.jobs, list[None]()
 
     def times_pass() -> int:
@@ -128,7 +144,9 @@ def test_last_error_is_shown(tenure_local: tenure.Coordinator, kind: str, monkey
         assert tenure_local.jobs.state(name).error == "ZeroDivisionError: division by zero"
 
 
-def test_asyncio_scheduler_follows_a_request_on_its_loop_and_forgets_a_removed_job(tenure_local: tenure.Coordinator) -> None:
+def test_asyncio_scheduler_follows_a_request_on_its_loop_and_forgets_a_removed_job(
+    tenure_local: tenure.Coordinator,
+) -> None:
     integration = pytest.importorskip("tenure.integrations.apscheduler", exc_type=ImportError)
 
     async def main() -> None:
@@ -148,7 +166,9 @@ def test_asyncio_scheduler_follows_a_request_on_its_loop_and_forgets_a_removed_j
     asyncio.run(main())
 
 
-def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_holds_up_no_later_one(tenure_fake: FakeCoordinator) -> None:
+def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_holds_up_no_later_one(
+    tenure_fake: FakeCoordinator,
+) -> None:
     ids: list[str] = []
 
     def items(run: Any, after: Any) -> list[int]:
@@ -165,7 +185,9 @@ def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_holds_up_no_lat
 
 
 @pytest.mark.parametrize("verb", ["state", "pause", "resume", "run_now"])
-def test_name_that_nobody_registered_is_refused(tenure_local: tenure.Coordinator, verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_that_nobody_registered_is_refused(
+    tenure_local: tenure.Coordinator, verb: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(verbs, "REGISTERING_S", ())
     with pytest.raises(tenure.UsageError, match="no job is registered as 'typo'"):
         getattr(tenure_local.jobs, verb)("typo")

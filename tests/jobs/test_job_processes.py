@@ -73,9 +73,13 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True)
+@pytest.mark.parametrize(
+    "place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True
+)
 @pytest.mark.shows("K17")
-def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(operator: tenure.Coordinator, workers: Workers) -> None:
+def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(
+    operator: tenure.Coordinator, workers: Workers
+) -> None:
     jobs, name = operator.jobs, workers.directory.name
     workers.add(0, 1)
     (workers.directory / "tenants" / "a-0001").unlink()
@@ -94,7 +98,9 @@ def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_los
     doubts = [run.doubt for run in jobs.runs(name) if run.doubt]
     assert [doubt.step for doubt in doubts] in [["mail"] * count for count in range(4)]
     for doubt in doubts:
-        jobs.resolve(name, doubt.id, done=any(line.endswith(doubt.key) for line in workers.lines("mails")), token=doubt.token)
+        jobs.resolve(
+            name, doubt.id, done=any(line.endswith(doubt.key) for line in workers.lines("mails")), token=doubt.token
+        )
     eventually(lambda: not states(operator, name), 30)
     once = Counter(path.name for path in (workers.directory / "tenants").iterdir())
     assert Counter(line.split()[0] for line in workers.lines("mails")) == once
@@ -109,7 +115,9 @@ def _has_lost(coordinator: tenure.Coordinator, name: str, pid: int) -> bool:
 
 
 @pytest.mark.shows("K16")
-def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(operator: tenure.Coordinator, workers: Workers) -> None:
+def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(
+    operator: tenure.Coordinator, workers: Workers
+) -> None:
     name = workers.directory.name
     workers.add(*range(2000))
     workers.start()
@@ -151,7 +159,9 @@ def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -
 
 
 @pytest.mark.shows("K15")
-def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(postgres: str, tenure_fake: FakeCoordinator) -> None:
+def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(
+    postgres: str, tenure_fake: FakeCoordinator
+) -> None:
     psycopg = pytest.importorskip("psycopg")
     with psycopg.connect(postgres, autocommit=True) as database:
         database.execute("CREATE TABLE charges (key text PRIMARY KEY, worker text)")
@@ -161,7 +171,10 @@ def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(postgre
                 connection.execute("INSERT INTO charges VALUES (%s, %s) ON CONFLICT DO NOTHING", (key, worker))
                 if worker == "frozen":
                     tenure_fake.lose("job/job/a")
-                    assert stepping(tenure_fake, lambda key: charge("successor", key), key_lasts=60).run("a").state == "done"
+                    assert (
+                        stepping(tenure_fake, lambda key: charge("successor", key), key_lasts=60).run("a").state
+                        == "done"
+                    )
 
         stepping(tenure_fake, lambda key: charge("frozen", key), key_lasts=60).run("a")
         assert database.execute("SELECT worker FROM charges").fetchall() == [("successor",)]

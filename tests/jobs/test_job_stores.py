@@ -37,7 +37,10 @@ def test_run_from_a_backup_waits_for_a_person(tmp_path: Path) -> None:
         (node,) = group.nodes
         node.kill()
         node.data_dir = tmp_path / "restored"
-        said(["snapshot", "restore", "backup", "--listen", node.address, "--single", "--data-dir", str(node.data_dir)], tmp_path)
+        said(
+            ["snapshot", "restore", "backup", "--listen", node.address, "--single", "--data-dir", str(node.data_dir)],
+            tmp_path,
+        )
         group.start()
         group.wait_ready()
         with tenure.connect(group.endpoints) as after, tenure.job(after, "job", options=SHORT)(bill):

@@ -18,9 +18,13 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("nothing", [False, []], ids=repr)
-def test_lookup_with_an_empty_answer_neither_loses_nor_repeats_the_call(tenure_fake: FakeCoordinator, nothing: object) -> None:
+def test_lookup_with_an_empty_answer_neither_loses_nor_repeats_the_call(
+    tenure_fake: FakeCoordinator, nothing: object
+) -> None:
     calls: list[str] = []
-    job = tenure.job(tenure_fake, "job")(lambda run: run.step("charge", calls.append, lookup=lambda key: nothing, repeat_after=1))
+    job = tenure.job(tenure_fake, "job")(
+        lambda run: run.step("charge", calls.append, lookup=lambda key: nothing, repeat_after=1)
+    )
     with JobDriver(job, Crash("before")) as driver:
         driver.run("a")
         driver.advance(3)

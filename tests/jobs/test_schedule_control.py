@@ -111,7 +111,9 @@ def test_a_request_from_a_backup_is_not_followed(monkeypatch: pytest.MonkeyPatch
         begun_ms = wall_clock.begun_ms
         asked = coordinator.records.get("schedule/job")
         assert asked is not None
-        monkeypatch.setattr(wall_clock, "begun_ms", lambda token: begun_ms(token) - 3_600_000 * (token == asked.version))
+        monkeypatch.setattr(
+            wall_clock, "begun_ms", lambda token: begun_ms(token) - 3_600_000 * (token == asked.version)
+        )
         with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=86_400)(due.append) as schedule:
             eventually(lambda: schedule._void == asked.version, 20)
             coordinator.jobs.run_now("job")
@@ -182,7 +184,9 @@ def test_idle_schedules_share_one_read_and_still_follow_a_request(monkeypatch: p
     monkeypatch.setattr(MemoryStore, "read", noted)
     with tenure.connect("memory://idle-schedules") as coordinator, ExitStack() as stack:
         elector = tenure.LeaderElector(coordinator)
-        idle = [stack.enter_context(leader_scheduled(elector, f"job-{n}", cron="0 0 29 2 *")(ran.append)) for n in range(20)]
+        idle = [
+            stack.enter_context(leader_scheduled(elector, f"job-{n}", cron="0 0 29 2 *")(ran.append)) for n in range(20)
+        ]
         eventually(lambda: all(schedule._heard is not None for schedule in idle), 20)
         began, before = time.monotonic(), len(keys)
         eventually(lambda: len(keys) >= before + 10, 20)
@@ -195,7 +199,10 @@ def test_idle_schedules_share_one_read_and_still_follow_a_request(monkeypatch: p
 
 def test_request_that_rang_no_bell_is_followed_later(monkeypatch: pytest.MonkeyPatch) -> None:
     ran: list[datetime] = []
-    with known() as coordinator, leader_scheduled(tenure.LeaderElector(coordinator), "job", cron="0 0 29 2 *")(ran.append) as schedule:
+    with (
+        known() as coordinator,
+        leader_scheduled(tenure.LeaderElector(coordinator), "job", cron="0 0 29 2 *")(ran.append) as schedule,
+    ):
         eventually(lambda: schedule._heard is not None, 20)
         coordinator.records.put(control_key("job"), Control(run_after=0).encode())
         monkeypatch.setattr(schedules, "LOOK_ANYWAY_S", 0.1)

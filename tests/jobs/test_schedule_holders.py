@@ -104,7 +104,9 @@ def test_a_mark_that_was_written_and_whose_answer_was_lost_leaves_the_time_to_it
         due.append(at)
 
     async def main(coordinator: Any) -> None:
-        async with leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=3600)(work) as schedule:
+        async with leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=3600)(
+            work
+        ) as schedule:
             await asyncio.to_thread(eventually, lambda: due and rests(schedule), 20)
 
     with tenure.local() as coordinator:
@@ -204,7 +206,9 @@ def test_what_was_run_for_before_a_restore_is_not_run_for_again(
         with schedule:
             eventually(lambda: due or rests(schedule), 20)
     assert not due
-    (said,) = [record.getMessage() for record in caplog.records if record.message.startswith("schedule.left_out name=job")]
+    (said,) = [
+        record.getMessage() for record in caplog.records if record.message.startswith("schedule.left_out name=job")
+    ]
     first, formed = (datetime.fromisoformat(text) for text in re.findall(r"(?:first|formed)=(\S+\+00:00)", said))
     assert first < formed > datetime.now(timezone.utc) - timedelta(minutes=5)
 
@@ -216,7 +220,10 @@ def test_a_group_that_was_formed_by_a_clock_that_was_ahead_leaves_out_no_time_wh
     behind_s = [90]
     monkeypatch.setattr(schedules, "_now_ms", lambda: round((time.time() - behind_s[0]) * 1000))
     due: list[datetime] = []
-    with tenure.local() as coordinator, leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(due.append):
+    with (
+        tenure.local() as coordinator,
+        leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(due.append),
+    ):
         eventually(lambda: due, 20)
         # A minute later.
         behind_s[0] -= 60

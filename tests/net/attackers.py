@@ -88,7 +88,13 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
     hello = ["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
     said = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
     said += [frame(b"\xc7" + bytes([len(bad) & 0xFF]) + b"\x01" + bad) for bad in pickles]
-    said += [b"\xff\xff\xff\xff", b"\xff\xff\xff\xff" * 1000, b"\0\0\0\0" * 1000, frame(b"\xdd\xff\xff\xff\xff"), frame(b"\x91" * 3000)]
+    said += [
+        b"\xff\xff\xff\xff",
+        b"\xff\xff\xff\xff" * 1000,
+        b"\0\0\0\0" * 1000,
+        frame(b"\xdd\xff\xff\xff\xff"),
+        frame(b"\x91" * 3000),
+    ]
     said += [frame(pack(hello)) * 20]
     said += [frame(pack(["tenure", 2, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
     return said + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]

@@ -28,7 +28,9 @@ def test_this_machine_alone_needs_no_secret() -> None:
     check_exposure([Address.parse("[::1]:7101")], NONE, None, False)
 
 
-@pytest.mark.parametrize("listen", [[OPEN], [LAN], [SOCKET, LAN], [Address.parse("[::]:7101")], [Address.parse("db1:7101")]])
+@pytest.mark.parametrize(
+    "listen", [[OPEN], [LAN], [SOCKET, LAN], [Address.parse("[::]:7101")], [Address.parse("db1:7101")]]
+)
 def test_a_network_needs_a_secret_or_tls_or_a_word(listen: list[Address]) -> None:
     with pytest.raises(UsageError, match="no secret") as caught:
         check_exposure(listen, NONE, None, False)

@@ -117,7 +117,10 @@ def test_a_refusal_is_the_right_error(
             await open_client(env, Address.parse(node.address), hello, secret, TIMEOUT_S)
         assert not node.clients
         if error is AuthenticationError:
-            await until(lambda: "tenure.cluster.net.node_network" in {record.name for record in caplog.records}, "said by the node")
+            await until(
+                lambda: "tenure.cluster.net.node_network" in {record.name for record in caplog.records},
+                "said by the node",
+            )
             assert "tenure.cluster.net.connection" in {record.name for record in caplog.records}, "said by the client"
         await node.stop()
 

@@ -34,7 +34,9 @@ def test_a_call_that_was_called_off_while_it_was_being_connected_is_not_waited_f
 
     async def work(env: RealEnv) -> None:
         open_sockets = OpenSockets()
-        handshake = DialerHandshake(Hello("peer", "127.0.0.1:1", b"i" * 16), None, env.entropy(NONCE_BYTES), expect="127.0.0.1:2")
+        handshake = DialerHandshake(
+            Hello("peer", "127.0.0.1:1", b"i" * 16), None, env.entropy(NONCE_BYTES), expect="127.0.0.1:2"
+        )
         pending = HandshakeStream(env, handshake, _never, lambda pending, refused: None, open_sockets=open_sockets)
         pending.close("not needed any more", abort=True)
         transport = Closed()
@@ -45,7 +47,9 @@ def test_a_call_that_was_called_off_while_it_was_being_connected_is_not_waited_f
     run(work)
 
 
-def test_an_end_waits_for_sockets_and_not_for_ever(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_end_waits_for_sockets_and_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(stream, "EMPTIED_WITHIN_S", 0.05)
 
     async def work(env: RealEnv) -> None:

@@ -136,11 +136,14 @@ def test_what_is_only_announced_takes_no_memory(levels: int, size: int, whole: b
 
 def _tolerant(data: bytes) -> Any:
     """msgpack with nothing refused but what is not msgpack."""
-    return msgpack.unpackb(data, raw=True, strict_map_key=False, unicode_errors="replace", ext_hook=lambda code, data: None)
+    return msgpack.unpackb(
+        data, raw=True, strict_map_key=False, unicode_errors="replace", ext_hook=lambda code, data: None
+    )
 
 
 pieces = st.sampled_from(
-    [bytes([head]) for head in range(256)] + [b"\0\x01", b"\0\x02", b"\0\0\0\x01", b"\0\0\0\x02", b"\xa1a", b"\x91", b"\x82"]
+    [bytes([head]) for head in range(256)]
+    + [b"\0\x01", b"\0\x02", b"\0\0\0\x01", b"\0\0\0\x02", b"\xa1a", b"\x91", b"\x82"]
 )
 
 

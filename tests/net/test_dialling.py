@@ -43,7 +43,9 @@ def one_that_swallows(port: int) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_a_name_whose_first_address_swallows_everything_is_reached_at_its_second(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_whose_first_address_swallows_everything_is_reached_at_its_second(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()
         server = await loop.create_server(asyncio.Protocol, "127.0.0.1", 0)

@@ -123,7 +123,9 @@ def test_clients_that_do_not_read_are_closed_together_before_they_fill_the_memor
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.shows("G5")
-def test_what_a_closed_connection_has_yet_to_send_counts_until_it_is_gone(plain: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_a_closed_connection_has_yet_to_send_counts_until_it_is_gone(
+    plain: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Or a client that is closed, and comes again, fills the memory with answers that it never reads."""
     monkeypatch.setattr("tenure.cluster.net.node_network.CLIENTS_OUTPUT_MAX_BYTES", 16 * MIB)
     # However slow the machine is, none of them is gone by itself before the last one has come.

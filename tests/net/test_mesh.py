@@ -46,7 +46,9 @@ def test_large_and_small_frames_come_whole_and_in_order() -> None:
     async def work(env: RealEnv) -> None:
         nodes = await mesh(env, 2)
         await formed(nodes)
-        payloads = [bytes([number % 251]) * size for number, size in enumerate([1, PEER_FRAME_MAX_BYTES, 3, 100_000, 4])]
+        payloads = [
+            bytes([number % 251]) * size for number, size in enumerate([1, PEER_FRAME_MAX_BYTES, 3, 100_000, 4])
+        ]
         for payload in payloads:
             assert nodes[0].net.send(nodes[1].address, payload)
         await until(lambda: nodes[1].frames(nodes[0].address) == payloads, "all of them")
@@ -166,7 +168,10 @@ def test_a_stranger_with_the_secret_is_not_a_peer(caplog: pytest.LogCaptureFixtu
 
     with caplog.at_level(logging.WARNING):
         run(work)
-    assert {record.name for record in caplog.records} >= {"tenure.cluster.net.node_network", "tenure.cluster.net.dialer"}
+    assert {record.name for record in caplog.records} >= {
+        "tenure.cluster.net.node_network",
+        "tenure.cluster.net.dialer",
+    }
 
 
 @pytest.mark.parametrize(
@@ -194,8 +199,10 @@ def test_the_odd_one_is_refused_on_both_sides_and_the_others_go_on(
         friends = [node for node in nodes if node is not nodes[at]]
         await formed(friends)
         await until(
-            lambda: {"tenure.cluster.net.node_network", "tenure.cluster.net.dialer"}
-            <= {record.name for record in caplog.records if f"code={code}" in record.getMessage()},
+            lambda: (
+                {"tenure.cluster.net.node_network", "tenure.cluster.net.dialer"}
+                <= {record.name for record in caplog.records if f"code={code}" in record.getMessage()}
+            ),
             "said on both sides",
         )
         assert not nodes[at].net.connected()

@@ -50,7 +50,12 @@ class Member:
         env = self.host.env()
         hello = Hello("peer", self.name, self.name.encode().ljust(16))
         self.net = NodeNetwork(
-            env, self.name, [Address.parse(self.name)], Secrets.of("secret"), lambda: hello, lambda other: Welcome(self.name, b"", 0, "")
+            env,
+            self.name,
+            [Address.parse(self.name)],
+            Secrets.of("secret"),
+            lambda: hello,
+            lambda other: Welcome(self.name, b"", 0, ""),
         )
         for peer in NAMES:
             self.net.add_peer(peer)
@@ -245,7 +250,9 @@ def test_a_younger_connection_whose_decision_is_late_is_not_closed_oneconn() -> 
 
 
 def _live(env: RealEnv, boot: bytes) -> PeerStream:
-    return PeerStream(env, Hello("peer", "b:1", b"B" * 16, info={"boot": boot}), FrameSink(), lambda stream, reason: None)
+    return PeerStream(
+        env, Hello("peer", "b:1", b"B" * 16, info={"boot": boot}), FrameSink(), lambda stream, reason: None
+    )
 
 
 @pytest.mark.fast

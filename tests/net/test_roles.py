@@ -104,7 +104,15 @@ def test_a_node_needs_the_secret_of_peers() -> None:
 
 def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
     assert parse_secrets(b"  correct horse battery\n", "f").of_role("admin") == b"correct horse battery"
-    text = b"# of the raft group\npeer: " + b"p" * 16 + b"\n\n  client:" + b"c" * 32 + b"  \nadmin : " + b"a" * SECRET_MAX_BYTES + b"\n"
+    text = (
+        b"# of the raft group\npeer: "
+        + b"p" * 16
+        + b"\n\n  client:"
+        + b"c" * 32
+        + b"  \nadmin : "
+        + b"a" * SECRET_MAX_BYTES
+        + b"\n"
+    )
     secrets = parse_secrets(text, "f")
     assert [secrets.of_role(role) for role in ROLES] == [b"p" * 16, b"c" * 32, b"a" * SECRET_MAX_BYTES]
     assert parse_secrets(b"client: " + b"c" * 16, "f").named("client")

@@ -55,7 +55,9 @@ def plain(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
 
-async def opened(env: RealEnv, node: Node, tls: Credentials | None, secret: bytes | None = SECRET) -> tuple[Connection, list[bytes]]:
+async def opened(
+    env: RealEnv, node: Node, tls: Credentials | None, secret: bytes | None = SECRET
+) -> tuple[Connection, list[bytes]]:
     connection, _ = await open_client(env, Address.parse(node.address), client(), secret, 8.0, tls)
     data: list[bytes] = []
     connection.on_data = data.append
@@ -130,9 +132,10 @@ def test_without_any_certificate(
         context = ssl.create_default_context(cafile=str(ours.ca))
 
         def call() -> bytes:
-            with socket.create_connection((at.host, at.port), timeout=10) as raw, context.wrap_socket(
-                raw, server_hostname=at.host
-            ) as secure:
+            with (
+                socket.create_connection((at.host, at.port), timeout=10) as raw,
+                context.wrap_socket(raw, server_hostname=at.host) as secure,
+            ):
                 secure.sendall(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
                 return secure.recv(100)
 
@@ -160,7 +163,9 @@ def test_a_caller_with_tls_meets_a_node_without(
         run(work, plain=plain)
 
 
-def test_a_node_that_is_not_who_its_certificate_names_is_not_talked_to(ours: Authority, credentials: dict[str, Credentials]) -> None:
+def test_a_node_that_is_not_who_its_certificate_names_is_not_talked_to(
+    ours: Authority, credentials: dict[str, Credentials]
+) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=Credentials(ours.issue("elsewhere", "10.9.8.7", "node-9.example")))
         with pytest.raises(AuthenticationError, match="IP address mismatch"):
@@ -171,7 +176,9 @@ def test_a_node_that_is_not_who_its_certificate_names_is_not_talked_to(ours: Aut
 
 
 @pytest.mark.shows("G6")
-def test_a_client_certificate_makes_no_peer(credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture) -> None:
+def test_a_client_certificate_makes_no_peer(
+    credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+) -> None:
     """Without a secret the certificate alone must tell a node from a client."""
 
     async def work(env: RealEnv) -> None:
@@ -187,7 +194,9 @@ def test_a_client_certificate_makes_no_peer(credentials: dict[str, Credentials],
     run(work)
 
 
-def test_a_peer_without_tls_and_one_with_never_meet(credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture) -> None:
+def test_a_peer_without_tls_and_one_with_never_meet(
+    credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(3)
         nodes = [Node(env, name, names, tls=credentials["node"]) for name in names[:2]]
@@ -206,7 +215,9 @@ def test_a_peer_without_tls_and_one_with_never_meet(credentials: dict[str, Crede
 
 @pytest.mark.fast
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_both_ends_agree_on_what_binds_and_no_two_connections_do(files: dict[str, Tls], version: ssl.TLSVersion) -> None:
+def test_both_ends_agree_on_what_binds_and_no_two_connections_do(
+    files: dict[str, Tls], version: ssl.TLSVersion
+) -> None:
     bindings = set()
     for _ in range(3):
         near, far = Credentials(files["client"]), Credentials(files["node"])
@@ -228,7 +239,9 @@ def test_both_ends_agree_on_what_binds_and_no_two_connections_do(files: dict[str
 
 
 @pytest.mark.shows("G6")
-def test_a_handshake_that_is_carried_between_two_tls_connections_is_refused(credentials: dict[str, Credentials]) -> None:
+def test_a_handshake_that_is_carried_between_two_tls_connections_is_refused(
+    credentials: dict[str, Credentials],
+) -> None:
     """Somebody with a good certificate stands between an operator and a node, and passes everything on."""
 
     async def work(env: RealEnv) -> None:
@@ -279,7 +292,12 @@ def test_a_handshake_that_is_carried_between_two_tls_connections_is_refused(cred
 
 @pytest.mark.parametrize(
     "said",
-    [b"\x16" * (TLS_HANDSHAKE_MAX_BYTES + 1), bytes.fromhex("16030100c8010000c40303") + bytes(500), b"GET / HTTP/1.1\r\n\r\n", b"\x16"],
+    [
+        b"\x16" * (TLS_HANDSHAKE_MAX_BYTES + 1),
+        bytes.fromhex("16030100c8010000c40303") + bytes(500),
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\x16",
+    ],
     ids=["too much", "garbage", "http", "one byte"],
 )
 @pytest.mark.shows("G5")
@@ -334,7 +352,9 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
     marked = tmp_path / "marked"
     marked.write_text(Path(good.ca).read_text(), encoding="utf-8-sig")
     encrypted = tmp_path / "encrypted"
-    encrypted.write_text("-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIBvTBXBgkqhkiG9w0BBQ0wSjApBgkq\n-----END ENCRYPTED PRIVATE KEY-----\n")
+    encrypted.write_text(
+        "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIBvTBXBgkqhkiG9w0BBQ0wSjApBgkq\n-----END ENCRYPTED PRIVATE KEY-----\n"
+    )
     wrong: list[tuple[Any, str]] = [
         (Tls("/no/such.pem", good.key, good.ca), "tls cert '/no/such.pem': No such file"),
         (Tls(good.cert, "/no/such.key", good.ca), "tls key '/no/such.key'"),
@@ -356,7 +376,9 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
     assert options(good)[0] == "--tls-cert"
 
 
-@pytest.mark.parametrize(("host", "secure", "is_said"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)])
+@pytest.mark.parametrize(
+    ("host", "secure", "is_said"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)]
+)
 def test_a_secret_without_tls_is_said_to_leave_the_wire_open(
     host: str, secure: bool, is_said: bool, credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -396,6 +418,8 @@ def test_a_caller_with_tls_says_nothing_without_it(credentials: dict[str, Creden
 
 
 @pytest.mark.parametrize("host", [".example", "x" * 64 + ".example", "", "a..b"])
-def test_a_host_that_no_certificate_can_name_is_a_failure_and_no_traceback(host: str, credentials: dict[str, Credentials]) -> None:
+def test_a_host_that_no_certificate_can_name_is_a_failure_and_no_traceback(
+    host: str, credentials: dict[str, Credentials]
+) -> None:
     with pytest.raises(TlsFailure, match="cannot be a name in a certificate"):
         credentials["client"].dialing(host).begin()

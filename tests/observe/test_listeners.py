@@ -114,7 +114,12 @@ def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
         tenure.LeaderElector(coordinator, listeners=[notes, history, metrics]).run_if_leader("job", int)
         assert flush(20)
         (record,), (_, event) = memory.runs(), notes.told[-1]
-    assert (record.run_id, record.status, record.began_at, record.ended_at) == (event.run_id, event.outcome, event.began_at, event.at)
+    assert (record.run_id, record.status, record.began_at, record.ended_at) == (
+        event.run_id,
+        event.outcome,
+        event.began_at,
+        event.at,
+    )
     assert metrics.observed("held_seconds") == Observed(1, event.held, event.held)
 
 
@@ -324,7 +329,11 @@ def test_bad_arguments_are_refused_at_once() -> None:
         {"metrics": 7},
         {"metrics": MemoryMetrics},
     ]
-    makers: list[Callable[..., Any]] = [tenure.LeaderElector, tenure.electors.ThreadLeaderGroupElector, tenure.LeaderLatch]
+    makers: list[Callable[..., Any]] = [
+        tenure.LeaderElector,
+        tenure.electors.ThreadLeaderGroupElector,
+        tenure.LeaderLatch,
+    ]
     for make in makers:
         for arguments in wrong:
             with pytest.raises(UsageError):

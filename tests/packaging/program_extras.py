@@ -121,10 +121,14 @@ def web() -> None:
 
     def answers() -> bool:
         with suppress(OSError):
-            return all(urllib.request.urlopen(f"http://{address}{path}").read() for path in ("/", "/api/jobs", "/metrics"))
+            return all(
+                urllib.request.urlopen(f"http://{address}{path}").read() for path in ("/", "/api/jobs", "/metrics")
+            )
         return False
 
-    with subprocess.Popen([sys.executable, "-m", "tenure", "web", "--insecure", "--listen", address], stdout=subprocess.DEVNULL) as page:
+    with subprocess.Popen(
+        [sys.executable, "-m", "tenure", "web", "--insecure", "--listen", address], stdout=subprocess.DEVNULL
+    ) as page:
         try:
             eventually(answers, 30, "the page answers")
         finally:

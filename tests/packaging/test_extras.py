@@ -18,9 +18,15 @@ from tests.packaging.support_build import Built
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-EXTRAS = re.findall(r"^(\w+) = ", read("pyproject.toml").partition("[project.optional-dependencies]")[2].partition("\n[")[0], re.MULTILINE)
+EXTRAS = re.findall(
+    r"^(\w+) = ",
+    read("pyproject.toml").partition("[project.optional-dependencies]")[2].partition("\n[")[0],
+    re.MULTILINE,
+)
 STORES = {
-    **{name: f"{name}://127.0.0.1:1/shop" for name in ("postgresql", "mysql", "etcd", "consul", "zookeeper", "mongodb")},
+    **{
+        name: f"{name}://127.0.0.1:1/shop" for name in ("postgresql", "mysql", "etcd", "consul", "zookeeper", "mongodb")
+    },
     "redis": "redis://127.0.0.1:1",
     "kubernetes": "kubernetes://?kubeconfig=kubeconfig",
     "dynamodb": "dynamodb://shop?endpoint_url=http://127.0.0.1:1&region=eu-west-1",
@@ -33,7 +39,9 @@ KUBECONFIG = """{"current-context": "c", "contexts": [{"name": "c", "context": {
 
 def succeed(*command: object, cwd: Path, **variables: str) -> str:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    done = subprocess.run(list(map(str, command)), cwd=cwd, env={**environ, **variables}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        list(map(str, command)), cwd=cwd, env={**environ, **variables}, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, (done.stdout + done.stderr)[-4000:]
     return done.stdout
 
@@ -55,7 +63,9 @@ def requirements(built: Built, extra: str) -> list[str]:
 
 
 def test_sdist_installs_and_runs_the_demo(built: Built, tmp_path: Path) -> None:
-    assert "30 of 30" in succeed(install(tmp_path, built.sdist), "-m", "tenure", "demo", "--customers", 30, cwd=tmp_path)
+    assert "30 of 30" in succeed(
+        install(tmp_path, built.sdist), "-m", "tenure", "demo", "--customers", 30, cwd=tmp_path
+    )
 
 
 @pytest.mark.parametrize("versions", ["lowest-direct", "highest"])
@@ -67,7 +77,12 @@ def test_extra_works_alone(extra: str, versions: str, built: Built, tmp_path: Pa
         return
     (tmp_path / "kubeconfig").write_text(KUBECONFIG)
     program = Path(__file__).with_name("program_extras.py")
-    assert succeed(python, program, STORES.get(extra, extra), cwd=tmp_path, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b") == "works\n"
+    assert (
+        succeed(
+            python, program, STORES.get(extra, extra), cwd=tmp_path, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b"
+        )
+        == "works\n"
+    )
     if extra in STORES and versions == "lowest-direct":
         # This keeps the installed versions. The tests skip where their server is missing.
         stand_in = ["moto[dynamodb]", "flask", "flask-cors"] if extra == "dynamodb" else []

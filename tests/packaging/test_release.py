@@ -42,7 +42,11 @@ def test_release_gets_its_addresses(tmp_path: Path) -> None:
     assert "](docs/" not in readme
 
 
-@pytest.mark.parametrize(("tag", "heading", "advice"), [("v99.0", "2027-01-04", "Make them agree"), (f"v{VERSION}", "soon", "has no date")])
-def test_release_is_refused_unless_tag_version_and_changelog_agree(tag: str, heading: str, advice: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("tag", "heading", "advice"), [("v99.0", "2027-01-04", "Make them agree"), (f"v{VERSION}", "soon", "has no date")]
+)
+def test_release_is_refused_unless_tag_version_and_changelog_agree(
+    tag: str, heading: str, advice: str, tmp_path: Path
+) -> None:
     refused = prepare(tmp_path, tag, heading)
     assert (refused.returncode, advice in refused.stderr) == (1, True)

@@ -1,5 +1,4 @@
-"""An operator who adds and removes members at random.
-"""
+"""An operator who adds and removes members at random."""
 
 from __future__ import annotations
 
@@ -58,7 +57,9 @@ class Changes(World):
 
     def some_change(self) -> None:
         """Add or remove a node. A new node is started first."""
-        leader = next((n for n in self.nodes.values() if n.alive and n.raft.is_leader and n.name not in self.asleep), None)
+        leader = next(
+            (n for n in self.nodes.values() if n.alive and n.raft.is_leader and n.name not in self.asleep), None
+        )
         if leader is None:
             return
         members = leader.raft._members.names

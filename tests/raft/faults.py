@@ -1,5 +1,4 @@
-"""Messages that arrive twice, and state machines that fail once.
-"""
+"""Messages that arrive twice, and state machines that fail once."""
 
 from __future__ import annotations
 

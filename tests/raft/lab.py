@@ -139,7 +139,9 @@ class LabNode:
         told = world.names if self.told is None else self.told
         config = RaftConfig(self.name, tuple(n for n in told if n != self.name), **self.config)
         with world.installed():
-            self.raft = raft_node.RaftNode(env, config, self.storage, self.machine, cast(PeerNetwork, self.net), self._fatal)
+            self.raft = raft_node.RaftNode(
+                env, config, self.storage, self.machine, cast(PeerNetwork, self.net), self._fatal
+            )
         self.machine.raft = self.raft
         self.alive = True
         self.raft.start()
@@ -150,7 +152,13 @@ class LabNode:
 
     def hello(self) -> Hello:
         meta = self.storage.meta
-        return Hello("peer", self.name, meta.incarnation, meta.cluster_id, {**self.raft.hello_info(), "boot": boot_of(self.boot_key)})
+        return Hello(
+            "peer",
+            self.name,
+            meta.incarnation,
+            meta.cluster_id,
+            {**self.raft.hello_info(), "boot": boot_of(self.boot_key)},
+        )
 
 
 class World:
@@ -332,8 +340,7 @@ class World:
     # Raft.
 
     def elect(self, name: str, voters: Iterable[str], *, and_no_more: bool = False) -> None:
-        """Have this node stand for election, and only these voters answer. With ``and_no_more`` nobody hears it once it leads.
-        """
+        """Have this node stand for election, and only these voters answer. With ``and_no_more`` nobody hears it once it leads."""
         self.now += 0.7
         node = self[name]
         node.raft._runtime.guard(node.raft._elections.campaign)

@@ -1,5 +1,4 @@
-"""Adding and removing members in ``lab``, message by message.
-"""
+"""Adding and removing members in ``lab``, message by message."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Many runs of ``sim`` on all cores.
-"""
+"""Many runs of ``sim`` on all cores."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Which faults a simulated run has, and how often.
-"""
+"""Which faults a simulated run has, and how often."""
 
 from __future__ import annotations
 
@@ -72,13 +71,23 @@ PROFILES = {
     "members1": Profile(nodes=1, spares=4, changes=2.0, crashes=0.15, durability="fsync", power=True),
     "stormmembers": replace(STORM, spares=3, changes=3.0),
     "pairs": Profile(
-        nodes=2, spares=2, changes=6.0, duration_s=10.0, proposals=10.0, crashes=0.8, mid_crashes=0.5, durability="fsync", power=True,
+        nodes=2,
+        spares=2,
+        changes=6.0,
+        duration_s=10.0,
+        proposals=10.0,
+        crashes=0.8,
+        mid_crashes=0.5,
+        durability="fsync",
+        power=True,
         disk_s=0.03,
     ),
     "memberswipe": Profile(nodes=4, spares=2, changes=1.0, wipes=0.3, crashes=0.1, durability="fsync", power=True),
     "echo": replace(STORM, echoes=0.2, delay_s=0.002),
     "echo5": replace(STORM, nodes=5, echoes=0.2),
-    "returns": Profile(nodes=5, proposals=80.0, crashes=0.05, mid_crashes=0.0, pauses=0.0, breaks=0.1, partitions=0.0, returns=0.4),
+    "returns": Profile(
+        nodes=5, proposals=80.0, crashes=0.05, mid_crashes=0.0, pauses=0.0, breaks=0.1, partitions=0.0, returns=0.4
+    ),
     "pieces": replace(STORM, echoes=0.2, piece_bytes=200, wipes=0.3),
     "far": replace(STORM, delay_s=0.06, breaks=0.3, crashes=0.2, mid_crashes=0.0, stalls=0.3),
     "failing": replace(STORM, nodes=3, failures=1.0, wipes=0.2, pauses=0.3, crashes=0.1, mid_crashes=0.0),

@@ -1,5 +1,4 @@
-"""Leadership that is transferred, and leaders that lead again while answers to their earlier term are in flight.
-"""
+"""Leadership that is transferred, and leaders that lead again while answers to their earlier term are in flight."""
 
 from __future__ import annotations
 

@@ -38,7 +38,10 @@ def remember_commands(journal: Any) -> None:
 
 def whole(journal: Any) -> list[tuple[bytes, int, int]]:
     loaded_from = journal.loaded_from
-    return [(command if index >= loaded_from else journal.commands[index], index, term) for command, index, term in journal[:]]
+    return [
+        (command if index >= loaded_from else journal.commands[index], index, term)
+        for command, index, term in journal[:]
+    ]
 
 
 class SafetyChecker:

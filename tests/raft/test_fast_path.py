@@ -89,7 +89,9 @@ def test_switch_turns_the_fast_path_off(monkeypatch: pytest.MonkeyPatch) -> None
     assert taken_in_python(world) == 40
 
 
-@pytest.mark.parametrize(("part", "name"), [(part, name) for part, names in node.COMPILED.functions.items() for name in names])
+@pytest.mark.parametrize(
+    ("part", "name"), [(part, name) for part, names in node.COMPILED.functions.items() for name in names]
+)
 def test_a_function_that_a_test_replaces_is_called(part: type, name: str) -> None:
     with patch.object(part, name, partialmethod(vars(part)[name])):
         assert not node.COMPILED.describes(World()["A"].raft)

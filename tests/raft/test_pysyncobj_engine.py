@@ -75,7 +75,9 @@ def test_nodes_on_two_threads_keep_apart() -> None:
     def look(name: str) -> None:
         for _ in range(200):
             barrier.wait()
-            pysyncobj_engine.run_inside(None, lambda: clocks[name], lambda: seen[name].add(pysyncobj.syncobj.monotonicTime()))
+            pysyncobj_engine.run_inside(
+                None, lambda: clocks[name], lambda: seen[name].add(pysyncobj.syncobj.monotonicTime())
+            )
 
     threads = [threading.Thread(target=look, args=(name,)) for name in clocks]
     for thread in threads:
@@ -111,7 +113,11 @@ def test_the_document_tells_of_every_method_of_the_engine() -> None:
 def test_what_the_document_says_is_ours_is_overridden_and_nothing_else() -> None:
     ours = {name for name, kind in table_of_methods().items() if kind == "ours"}
     released = pysyncobj.syncobj.SyncObj
-    overridden = {name for name in table_of_methods() if getattr(pysyncobj_engine.PysyncobjEngine, name) is not getattr(released, name)}
+    overridden = {
+        name
+        for name in table_of_methods()
+        if getattr(pysyncobj_engine.PysyncobjEngine, name) is not getattr(released, name)
+    }
     assert overridden - ours == {"__init__"}
     assert ours <= overridden
 

@@ -284,7 +284,9 @@ def test_who_may_have_been_removed_just_before_the_log_begins_is_not_added_until
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_who_lost_its_disk_and_joined_again_is_told_whatever_its_log_says_of_an_earlier_incarnation(compacted: bool) -> None:
+def test_who_lost_its_disk_and_joined_again_is_told_whatever_its_log_says_of_an_earlier_incarnation(
+    compacted: bool,
+) -> None:
     w = grown(tail_bytes=0)
     asked = ready(w, "A", "D", "ABC", "BC")
     exchange(w, "A", "BCD")
@@ -300,7 +302,9 @@ def test_who_lost_its_disk_and_joined_again_is_told_whatever_its_log_says_of_an_
     if compacted:
         w.compact("B")
     w.restart("D")
-    assert len({"D" in each.names for each in w["D"].raft._members.lists}) == 2, "its log goes back to before it was added first"
+    assert len({"D" in each.names for each in w["D"].raft._members.lists}) == 2, (
+        "its log goes back to before it was added first"
+    )
     assert not w["D"].fatal
     assert not w.let_in("D", "B")
     assert "removed" in w["D"].fatal[0]
@@ -346,7 +350,9 @@ def test_a_member_that_is_told_of_nobody_it_knows_can_still_be_added_by_those_of
     assert asked.kind == "done"
 
 
-def test_a_member_that_has_moved_with_its_directory_can_be_added_under_its_new_name(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_that_has_moved_with_its_directory_can_be_added_under_its_new_name(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     w = grown()
     move(w, "C", "D", "AB")
     assert "raft.not_listed node=D members=A,B,C " in caplog.text

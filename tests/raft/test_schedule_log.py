@@ -238,7 +238,9 @@ class CommitsOldTerms(Replication):
 
     def _commit(self) -> None:
         log, members = self._log, self._members
-        held = sorted([peer.match for peer in members.followers if peer.voter] + [log.journal.durable_index], reverse=True)
+        held = sorted(
+            [peer.match for peer in members.followers if peer.voter] + [log.journal.durable_index], reverse=True
+        )
         index = held[members.majority - 1] if len(held) >= members.majority else 0
         if self.leads and index > log.commit_index:
             log.commit_index = index

@@ -1,5 +1,4 @@
-"""Changing the members: s08, s19, and the schedule that was found after Raft's single-server changes were published.
-"""
+"""Changing the members: s08, s19, and the schedule that was found after Raft's single-server changes were published."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Sending a snapshot. The simulation found one of these schedules (`python -m tests.sim --seed 2001` at 27de3ec).
-"""
+"""Sending a snapshot. The simulation found one of these schedules (`python -m tests.sim --seed 2001` at 27de3ec)."""
 
 from __future__ import annotations
 
@@ -133,7 +132,9 @@ def test_a_follower_lets_go_of_half_a_snapshot_when_entries_came_instead(monkeyp
     assert not w["C"].raft._receiver._arrived
 
 
-def test_what_has_arrived_of_a_snapshot_is_not_sent_again_to_a_follower_far_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_has_arrived_of_a_snapshot_is_not_sent_again_to_a_follower_far_away(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Its answer says how much it has, but arrives after the next question. If the leader sent everything before that at once, it would
     exceed the connection's limit and close it, again and again."""
     w = half_a_snapshot(monkeypatch)
@@ -142,7 +143,9 @@ def test_what_has_arrived_of_a_snapshot_is_not_sent_again_to_a_follower_far_away
     w.link("A", "C")
     had = len(w["C"].raft._receiver._arrived)
     w.tick("A")
-    assert [(message[0], message[8]) for message in w.pending("A", "C")] == [(PIECE, 0), (PIECE, 0)], "it was asked twice"
+    assert [(message[0], message[8]) for message in w.pending("A", "C")] == [(PIECE, 0), (PIECE, 0)], (
+        "it was asked twice"
+    )
     w.flow("A", "C")
     w.deliver("C", "A")
     assert [message[8] for message in w.pending("A", "C")] == [had, had + 2, had + 4]
@@ -153,7 +156,9 @@ def test_what_has_arrived_of_a_snapshot_is_not_sent_again_to_a_follower_far_away
 
 @pytest.mark.parametrize("free_bytes", [0, World.segment_bytes])
 @pytest.mark.shows("E7")
-def test_a_follower_without_space_for_a_snapshot_waits_for_it(free_bytes: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_follower_without_space_for_a_snapshot_waits_for_it(
+    free_bytes: int, caplog: pytest.LogCaptureFixture
+) -> None:
     """Space for the snapshot alone is not enough: the journal may need a new segment before it can delete one."""
     w = World("ABC", tail_bytes=0)
     w.form("A")

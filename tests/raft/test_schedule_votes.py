@@ -15,7 +15,16 @@ pytestmark = pytest.mark.fast
 
 # These schedules look at the effect on the other nodes.
 CALM = Profile(
-    inside=False, proposals=10.0, crashes=0, mid_crashes=0, pauses=0, breaks=0, partitions=0, stalls=0, handovers=0, duration_s=600.0
+    inside=False,
+    proposals=10.0,
+    crashes=0,
+    mid_crashes=0,
+    pauses=0,
+    breaks=0,
+    partitions=0,
+    stalls=0,
+    handovers=0,
+    duration_s=600.0,
 )
 
 

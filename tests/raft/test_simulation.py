@@ -33,7 +33,9 @@ def play(profile: str, seeds: Sequence[int]) -> None:
     for report in found:
         assert not report.trouble, f"{report.trouble}; again: python -m tests.raft.sim {profile} {report.seed}"
     assert len(found) == len(seeds)
-    assert sum(report.acked for report in found) > len(seeds), "hardly anything was acknowledged: these runs show nothing"
+    assert sum(report.acked for report in found) > len(seeds), (
+        "hardly anything was acknowledged: these runs show nothing"
+    )
     assert sum(report.elections for report in found) >= len(seeds)
 
 
@@ -122,7 +124,11 @@ class SeveralAtOnce(MemberChanges):
 
 
 BROKEN: list[tuple[Variant, str, set[str]]] = [
-    (broken(AcksAtOnce), "slowdisk", {"MinorityCommit", "LeaderCompleteness", "AckedLost", "Stuck", "StateMachineSafety", "Stopped"}),
+    (
+        broken(AcksAtOnce),
+        "slowdisk",
+        {"MinorityCommit", "LeaderCompleteness", "AckedLost", "Stuck", "StateMachineSafety", "Stopped"},
+    ),
     (broken(CountsItself), "slowdisk", {"LeaderCompleteness", "AckedLost", "StateMachineSafety", "Stopped"}),
     (broken(TrustsItself), "storm", {"LeaseViolated"}),
     (broken(ForgetsItsVote), "quiet", {"ElectionSafety", "Stopped"}),

@@ -74,13 +74,17 @@ def test_keys_are_shared_and_follow_the_processes_and_the_list(coordinator: tenu
             eventually(lambda: len(service.keys_of("second")) == 4, 20.0, "each serves half of them")
             wanted.discard("tenant-0")
             wanted.add("tenant-new")
-            eventually(lambda: service.keys_of("first") | service.keys_of("second") == wanted, 20.0, "the list has changed")
+            eventually(
+                lambda: service.keys_of("first") | service.keys_of("second") == wanted, 20.0, "the list has changed"
+            )
         eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first has all again")
     assert service.overlaps == 0
     assert all(coordinator.state(f"supervisor/{key}").status == "free" for key in wanted)
 
 
-def test_a_failure_touches_no_other_key_and_is_tried_again(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failure_touches_no_other_key_and_is_tried_again(
+    coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
     calls: Counter[str] = Counter()
 
     def serve(key: str) -> None:
@@ -96,7 +100,9 @@ def test_a_failure_touches_no_other_key_and_is_tried_again(coordinator: tenure.C
 def test_a_key_that_goes_is_not_called_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its pause ends early, and its latch closes a moment later."""
     begin_close = tenure.LeaderLatch._begin_close
-    monkeypatch.setattr(tenure.LeaderLatch, "_begin_close", lambda latch: threading.Timer(0.05, begin_close, (latch,)).start())
+    monkeypatch.setattr(
+        tenure.LeaderLatch, "_begin_close", lambda latch: threading.Timer(0.05, begin_close, (latch,)).start()
+    )
     calls: list[str] = []
     with Supervisor(coordinator, lambda: ["job"], calls.append, refresh=0.02, pause=60.0):
         eventually(lambda: calls, 20.0, "it is called")
@@ -221,7 +227,9 @@ def test_a_limit_for_threads_refuses_a_coroutine_function(coordinator: tenure.Co
         Limit(coordinator, "api/stripe", 1)(charge)
 
 
-def test_a_system_without_threads_for_a_moment_ends_no_supervisor(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_system_without_threads_for_a_moment_ends_no_supervisor(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     start, failures = supervisor._Thread.start, ["acme"]
 
     def start_later(thread: threading.Thread) -> None:
@@ -264,7 +272,9 @@ def test_shares_differ_by_one_key_at_most() -> None:
 
 @pytest.mark.shows("I1")
 @pytest.mark.parametrize("cleanup_fails", [False, True])
-def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(fake: FakeCoordinator, cleanup_fails: bool) -> None:
+def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(
+    fake: FakeCoordinator, cleanup_fails: bool
+) -> None:
     held: list[bool] = []
 
     async def main() -> None:
@@ -326,7 +336,9 @@ def test_work_can_close_its_supervisor(coordinator: tenure.Coordinator) -> None:
     loops.close()
 
 
-def test_a_process_that_never_knew_the_keys_gets_no_share(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_process_that_never_knew_the_keys_gets_no_share(
+    coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
     def unknown() -> list[str]:
         raise OSError("no database")
 
@@ -349,7 +361,9 @@ def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.C
             eventually(lambda: second == {"a", "b"}, 10.0, "the second serves all")
 
 
-@pytest.mark.parametrize("wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}])
+@pytest.mark.parametrize(
+    "wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}]
+)
 def test_a_bad_argument_is_refused_at_once(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
     given: dict[str, Any] = {"keys": list, "work": print, **wrong}
     with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
@@ -363,7 +377,9 @@ def test_times_may_be_timedeltas(coordinator: tenure.Coordinator) -> None:
         eventually(lambda: len(calls) > 2, 10.0, "it is called again")
 
 
-def test_one_text_is_not_served_letter_by_letter(coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+def test_one_text_is_not_served_letter_by_letter(
+    coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
     calls: list[str] = []
     with Supervisor(coordinator, lambda: "acme", calls.append, **QUICK):
         eventually(lambda: calls or "a list of keys" in caplog.text, 10.0, "the keys were read")
@@ -377,7 +393,9 @@ def test_supervisors_end_with_their_coordinator() -> None:
         loops.start()
         assert served.wait(10)
     try:
-        eventually(lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "its threads end")
+        eventually(
+            lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "its threads end"
+        )
     finally:
         loops.close()
 

@@ -33,7 +33,9 @@ async def after_wait() -> None:
 
 
 @pytest.mark.shows("C5")
-def test_a_copy_whose_wait_is_over_is_refused_in_the_batch_that_brings_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_whose_wait_is_over_is_refused_in_the_batch_that_brings_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The node must not check forever for the older copy, whose reply is the next one that it hands out."""
 
     async def story(node: LocalNode) -> None:
@@ -118,7 +120,9 @@ def test_a_waiter_that_is_called_off_while_it_is_granted_is_told_of_its_grant(mo
     on_a_node(story)
 
 
-def test_a_waiter_that_is_called_off_while_nothing_is_granted_yet_stands_in_no_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_waiter_that_is_called_off_while_nothing_is_granted_yet_stands_in_no_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """After a restore every acquisition is refused for a while, with the remaining time."""
 
     async def story(node: LocalNode) -> None:
@@ -178,7 +182,9 @@ def test_nobody_is_refused_from_memory_while_an_older_copy_that_never_waited_has
 
 
 @pytest.mark.shows("C5")
-def test_who_is_to_be_looked_at_again_when_the_reign_ends_is_told_so_and_asks_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_is_to_be_looked_at_again_when_the_reign_ends_is_told_so_and_asks_nothing_more(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise its acquisition would stay queued until this node leads again, and it would never get a reply."""
     # One in a turn, however fast the machine is.
     monkeypatch.setattr("tenure.cluster.server.batcher.SLICE_S", 0.0)
@@ -242,7 +248,9 @@ def test_a_request_waits_for_others_of_its_turn_only_after_a_batch_of_several(mo
     on_a_node(story)
 
 
-def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def story(node: LocalNode) -> None:
         first = await Client(node, b"A" * 16).open()
         batcher = node.server.batcher

@@ -76,7 +76,10 @@ def stops(group: Group, leader: str, others: str, index: int, state: bytes) -> N
     if not group[leader].raft.is_leader:
         group.elect(leader, others, and_no_more=True)
     group.beat(leader, others, 6)
-    assert told(group, leader) == f"the raft group uses batch format level {FORMAT_LEVEL + 1}, this node knows {FORMAT_LEVEL}: upgrade it"
+    assert (
+        told(group, leader)
+        == f"the raft group uses batch format level {FORMAT_LEVEL + 1}, this node knows {FORMAT_LEVEL}: upgrade it"
+    )
     assert table(group, leader).snapshot() == state
     group.work(leader)
     newest = group[leader].storage.snapshots.latest()

@@ -118,7 +118,9 @@ def test_a_page_after_an_endless_slot_is_answered(after_slot: int) -> None:
 
 
 @pytest.mark.parametrize(("wait_s", "rows"), [(0.0, [0, 0, 5]), (60.0, [5])])
-def test_a_page_waits_only_so_long_for_the_table_to_sort(wait_s: float, rows: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_waits_only_so_long_for_the_table_to_sort(
+    wait_s: float, rows: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tenure.cluster.server.requests.SORT_WAIT_S", wait_s)
 
     async def story(node: LocalNode) -> None:

@@ -45,7 +45,9 @@ def test_states_of_a_name_with_many_holders_are_read_one_a_turn() -> None:
 
 
 @pytest.mark.shows("G5")
-def test_all_clients_together_have_one_slice_of_a_turn_and_are_served_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_clients_together_have_one_slice_of_a_turn_and_are_served_round_robin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     # One request a turn, however fast the machine is.
     monkeypatch.setattr("tenure.cluster.server.connections.SLICE_S", 0.0)
 
@@ -178,7 +180,10 @@ def test_what_sets_of_names_make_all_nodes_look_at_is_bounded(monkeypatch: pytes
         for number in range(40):
             assert (await greedy.ask(acquire(b"h%015d" % number, max_leaders=40)))[0] == Status.OK
         go_on = hold_back(node, monkeypatch)
-        many = [[int(Op.ACQUIRE_ALL), b"s%015d" % number, [b"job", b"x"], 60_000, 40, 0, 0, b"t", b""] for number in range(5)]
+        many = [
+            [int(Op.ACQUIRE_ALL), b"s%015d" % number, [b"job", b"x"], 60_000, 40, 0, 0, b"t", b""]
+            for number in range(5)
+        ]
         numbers = greedy.send(*many)
         await until(lambda: numbers[-1] in greedy.answers)
         assert [number in greedy.answers for number in numbers] == [False, False, True, True, True]
@@ -327,7 +332,9 @@ def test_who_waits_is_not_looked_at_for_what_frees_nothing(monkeypatch: pytest.M
         holder, other = await Talker().open(node, b"h" * 16), await Talker().open(node, b"o" * 16)
         names = [b"n%d" % number for number in range(5)]
         tokens = [(await holder.ask(acquire(b"h%015d" % at, name=name)))[1] for at, name in enumerate(names)]
-        waiting = other.send([int(Op.WAIT), 60_000, [int(Op.ACQUIRE_ALL), b"w" * 16, names, 60_000, 1, 0, 0, b"t", b""]])
+        waiting = other.send(
+            [int(Op.WAIT), 60_000, [int(Op.ACQUIRE_ALL), b"w" * 16, names, 60_000, 1, 0, 0, b"t", b""]]
+        )
         await turns()
         looked: list[bytes] = []
         desk = node.server.waits

@@ -34,12 +34,23 @@ QUERIES: list[list[Any]] = [
     [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER, NAME, 1_000, 1, 0, 0, b"", b""]],
     [Op.BACKUP, b"", 0],
 ]
-SHOW_NOTHING = {Op.PING, Op.CANCEL, Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.CLIENT_ENDED, Op.NODE_ENDED, Op.REVOKE_TOKEN}
+SHOW_NOTHING = {
+    Op.PING,
+    Op.CANCEL,
+    Op.TRANSFER,
+    Op.MEMBER_ADD,
+    Op.MEMBER_REMOVE,
+    Op.CLIENT_ENDED,
+    Op.NODE_ENDED,
+    Op.REVOKE_TOKEN,
+}
 
 
 def test_no_answer_shows_the_key_of_another_client() -> None:
     """With the key, a client could report the holder as dead."""
-    assert {query[0] for query in QUERIES} | SHOW_NOTHING == set(ARGUMENTS) - LOGGED, "add the new request to one of the two"
+    assert {query[0] for query in QUERIES} | SHOW_NOTHING == set(ARGUMENTS) - LOGGED, (
+        "add the new request to one of the two"
+    )
     with tenure.local() as holder:
         assert holder.register_candidate("job", tenure.strategic.CandidateInfo("holder"), only_if_absent=True)
         lease = holder.acquire("job", auto_extend=True)
@@ -76,7 +87,10 @@ def test_only_its_owner_can_renew_a_session(use: str) -> None:
         _, session, _ = await holder.answer(holder.ask([int(Op.SESSION_OPEN), 60_000, b""]))
         _, own, _ = await other.answer(other.ask([int(Op.SESSION_OPEN), 60_000, b""]))
         assert (await other.answer(other.ask(uses_of(own, OTHER)["renew"])))[0] == Status.OK
-        assert await other.answer(other.ask(uses_of(session, OTHER)[use])) == [Status.BAD_REQUEST, "this session belongs to another client"]
+        assert await other.answer(other.ask(uses_of(session, OTHER)[use])) == [
+            Status.BAD_REQUEST,
+            "this session belongs to another client",
+        ]
         reconnected = await Client(node, HOLDER).open()
         answer = await reconnected.answer(reconnected.ask(uses_of(session, HOLDER)[use]))
         assert answer[0] == (Status.NOT_HELD if use == "elect" else Status.OK)

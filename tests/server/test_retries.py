@@ -128,7 +128,9 @@ def hold_back(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Callable[[], 
 
 @pytest.mark.parametrize("first_waits", [True, False])
 @pytest.mark.shows("I5")
-def test_nor_if_its_first_grant_was_under_way_when_it_asked_again(monkeypatch: pytest.MonkeyPatch, first_waits: bool) -> None:
+def test_nor_if_its_first_grant_was_under_way_when_it_asked_again(
+    monkeypatch: pytest.MonkeyPatch, first_waits: bool
+) -> None:
     async def story(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine, others = b"m" * 16, b"o" * 16
@@ -281,7 +283,9 @@ def test_what_its_connection_has_left_behind_does_not_take_back_what_its_client_
 
 
 @pytest.mark.shows("C5")
-def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_taken_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def story(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine = b"m" * 16

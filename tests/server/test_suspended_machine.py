@@ -41,7 +41,9 @@ def on_a_machine(story: Callable[[SuspendedEnv], Coroutine[object, object, None]
 def test_who_waits_is_served_soon_after_a_machine_wakes() -> None:
     async def story(env: SuspendedEnv) -> None:
         node = LocalNode(env)
-        dead, waits = (Coordinator(RaftBackend(LocalConnector(node), env=env, node_id=who)) for who in ("dead", "waits"))
+        dead, waits = (
+            Coordinator(RaftBackend(LocalConnector(node), env=env, node_id=who)) for who in ("dead", "waits")
+        )
         assert await dead.aio.acquire("job", lease_time=7200) is not None
         asked = asyncio.ensure_future(waits.aio.acquire("job", wait_time=20_000))
         await pause(env, 50)

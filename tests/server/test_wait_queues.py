@@ -210,7 +210,9 @@ def test_a_connection_with_many_waiters_ends_at_a_cost_of_each(bench: Bench) -> 
 
 
 @pytest.mark.shows("G5")
-def test_those_who_come_next_after_many_have_left_are_looked_at_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_those_who_come_next_after_many_have_left_are_looked_at_in_slices(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     names = [b"n%d" % number for number in range(20)]
     for conn in (1, 2):
@@ -257,7 +259,9 @@ def test_waits_that_are_over_together_end_in_slices(bench: Bench, monkeypatch: p
 
 
 @pytest.mark.shows("F3")
-def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     granted, _, drained = [bench.arrive(b"a", conn=conn, wait_s=2.0) for conn in (1, 2, 3)]

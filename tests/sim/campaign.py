@@ -139,7 +139,9 @@ def outcomes(
         yield from (play(**job) for job in jobs)
         return
     with closing(
-        worker_pool.WorkerPool(player or worker_pool.command_of("tests.sim.campaign", "played"), workers, limit_s).run(jobs)
+        worker_pool.WorkerPool(player or worker_pool.command_of("tests.sim.campaign", "played"), workers, limit_s).run(
+            jobs
+        )
     ) as all_done:
         for done in all_done:
             if done.trouble:

@@ -31,7 +31,9 @@ class Faults:
             (1, self.disk_error), (1, self.wipe), (1, self.overload), (1, self.handover),
         ]  # fmt: skip
         self._kinds += [(fault.weight, partial(fault.play, world, self.count)) for fault in fault_registry.FAULTS]
-        self._calm: list[Kind] = [partial(scripted_faults.calm, world, self.count, pause=pause) for pause in (True, False)]
+        self._calm: list[Kind] = [
+            partial(scripted_faults.calm, world, self.count, pause=pause) for pause in (True, False)
+        ]
         self._calm.append(partial(scripted_faults.ran_ahead, world, self.count))
 
     async def run(self, until: float) -> None:

@@ -58,7 +58,9 @@ def drawn_settings(rng: random.Random, nodes: int = 0) -> GroupSettings:
 @contextmanager
 def applied_settings(settings: GroupSettings) -> Iterator[None]:
     """Nodes that start meanwhile have these limits."""
-    config = partial(tenure.cluster.raft.RaftConfig, compact_bytes=settings.compact_bytes, tail_bytes=settings.tail_bytes)
+    config = partial(
+        tenure.cluster.raft.RaftConfig, compact_bytes=settings.compact_bytes, tail_bytes=settings.tail_bytes
+    )
     storage = partial(open_storage, segment_bytes=settings.segment_bytes)
     with ExitStack() as stack:
         stack.enter_context(patch.object(tenure.cluster.raft, "RaftConfig", config))

@@ -59,7 +59,10 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "without stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
     "without trim": (17, r"Violation: .* was removed from its raft group"),
     "without forward": (13, _DISAGREE),
-    "without trim and forward": (1, _DISAGREE + r"|Violation: .* stopped itself: .* is committed, and cannot be deleted"),
+    "without trim and forward": (
+        1,
+        _DISAGREE + r"|Violation: .* stopped itself: .* is committed, and cannot be deleted",
+    ),
     "without snapcommit": (6, r"Violation: .* applies index \d+, which nobody had applied"),
     "without prevote": (9, r"Violation: .* was cut off .* \(E3\)"),
     "without checkquorum": (1, r"Violation: .* still leads in term \d+ .* \(E2\)"),

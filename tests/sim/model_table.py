@@ -40,9 +40,13 @@ class ModelTable(Model):
         found = self.records.get(key)
         return None if found is None else (found.name, found.version, found.token, found.value)
 
-    def scan_records(self, prefix: bytes, after_key: bytes, limit: int, bytes_max: int) -> tuple[list[Any], bytes | None]:
+    def scan_records(
+        self, prefix: bytes, after_key: bytes, limit: int, bytes_max: int
+    ) -> tuple[list[Any], bytes | None]:
         keys = sorted(key for key in self.records if key.startswith(prefix) and key > after_key)
-        return [(key, *(self.record(key) or ())) for key in keys[:limit]], keys[limit - 1] if len(keys) > limit else None
+        return [(key, *(self.record(key) or ())) for key in keys[:limit]], keys[limit - 1] if len(
+            keys
+        ) > limit else None
 
     def candidates(self, name: bytes, now_ms: int) -> tuple[int, int, list[tuple[Any, ...]]]:
         return model_views.candidates(self, name, now_ms)

@@ -73,7 +73,9 @@ def first_seed(name: str, seeds: int = SEEDS_MAX, first: int = 0) -> tuple[int, 
         text = shown(name, seed)
         if text is not None:
             if not is_expected(name, text):
-                raise BrokenMutant(f"{name!r} shows at seed {seed} what is not its sign in tests/sim/known_mutants.py: {text}")
+                raise BrokenMutant(
+                    f"{name!r} shows at seed {seed} what is not its sign in tests/sim/known_mutants.py: {text}"
+                )
             return seed, text
     return None
 
@@ -104,7 +106,9 @@ def hunt(names: list[str], seeds: int, cores: int) -> Iterator[tuple[str, tuple[
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.mutant_search", description=__doc__)
-    parser.add_argument("names", nargs="*", help="mutants; parts of their names are enough (default: all that the simulation can show)")
+    parser.add_argument(
+        "names", nargs="*", help="mutants; parts of their names are enough (default: all that the simulation can show)"
+    )
     parser.add_argument("--seeds", type=int, default=SEEDS_MAX)
     parser.add_argument("--cores", type=int, default=2)
     args = parser.parse_args()

@@ -67,7 +67,10 @@ def base_taken_early() -> Iterator[None]:
             self.cluster_clock.elected = (self.cluster_clock._last_ms, self.cluster_clock._last_at)
         changed(self, leading, term, leader)
 
-    with patch.object(context_module, "ClusterClock", BaseTakenEarly), patch.object(Server, "role_changed", role_changed):
+    with (
+        patch.object(context_module, "ClusterClock", BaseTakenEarly),
+        patch.object(Server, "role_changed", role_changed),
+    ):
         yield
 
 

@@ -35,8 +35,12 @@ def _any_key(stock: Any) -> Any:
 
 
 MUTANTS: dict[str, Mutant] = {
-    "closed connection taken for a death": replaced(Mortal, "may_be_reported_at", lambda stock: lambda self: self.silent_at),
-    "children of a dead process forgotten": replaced(Mortal, "may_be_reported_at", lambda stock: lambda self: self.died_at),
+    "closed connection taken for a death": replaced(
+        Mortal, "may_be_reported_at", lambda stock: lambda self: self.silent_at
+    ),
+    "children of a dead process forgotten": replaced(
+        Mortal, "may_be_reported_at", lambda stock: lambda self: self.died_at
+    ),
     "leases of the dead ended before their last requests": replaced(EndedClientHandler, "end", _at_once),
     "requests of the dead still served": replaced(ClientConnections, "drop_client", _still_served),
     "living node reported as dead": replaced(work_deaths, "has_ended", lambda stock: lambda node, process: True),

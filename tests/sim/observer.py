@@ -161,7 +161,9 @@ class Observer:
                 f"index {index}: {name!r} is granted with token {token} to {node_id!r}, which had ended this acquisition"
             )
         if lease is not None and lease.acq_id[:CLIENT_KEY_BYTES] in self.ended:
-            raise Violation(f"index {index}: {name!r} is granted with token {token} to {node_id!r}, whose end had been recorded")
+            raise Violation(
+                f"index {index}: {name!r} is granted with token {token} to {node_id!r}, whose end had been recorded"
+            )
         for believer in self.believers:
             for other, other_slot, left_s in believer.believes(name):
                 if other != token and other_slot == slot:

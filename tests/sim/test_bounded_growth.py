@@ -94,7 +94,9 @@ def _forget(world: World) -> None:
 async def _hours(world: World, hours: int) -> None:
     rng = random.Random(world.rng.random())
     await world.begin()
-    kept = await world.workers[0].coordinator.aio.acquire("kept", lease_time=60.0, wait_time=30.0, auto_extend=True, timeout=30.0)
+    kept = await world.workers[0].coordinator.aio.acquire(
+        "kept", lease_time=60.0, wait_time=30.0, auto_extend=True, timeout=30.0
+    )
     assert kept is not None
     restarts, blocks = 0, 0
     for hour in range(hours):
@@ -117,7 +119,12 @@ async def _hours(world: World, hours: int) -> None:
 def play(hours: int) -> None:
     # Of events as many are kept as this allows, which is days of so quiet a group.
     small = patch.object(events, "EVENTS_KEPT_MAX_BYTES", EVENTS_BYTES)
-    with small, applied_settings(GroupSettings(compact_bytes=COMPACT_BYTES, tail_bytes=COMPACT_BYTES // 10, segment_bytes=SEGMENT_BYTES)):
+    with (
+        small,
+        applied_settings(
+            GroupSettings(compact_bytes=COMPACT_BYTES, tail_bytes=COMPACT_BYTES // 10, segment_bytes=SEGMENT_BYTES)
+        ),
+    ):
         world = World(random.Random(1), GroupSettings(), 2)
         world.observer = Blind()  # type: ignore[assignment]
         try:

@@ -75,7 +75,11 @@ class Mortal(Worker):
 
     async def _hold(self) -> None:
         """Hold one name after the other, for much longer than this process will live."""
-        arguments: dict[str, Any] = {"lease_time": LEASE_S, "wait_time": self.rng.choice([0.0, LEASE_S]), "timeout": 2.0}
+        arguments: dict[str, Any] = {
+            "lease_time": LEASE_S,
+            "wait_time": self.rng.choice([0.0, LEASE_S]),
+            "timeout": 2.0,
+        }
         arguments["auto_extend"] = self.rng.random() < 0.5
         for name in self.rng.sample(NAMES, len(NAMES)):
             with suppress(CoordinationError):

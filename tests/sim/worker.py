@@ -40,7 +40,9 @@ class Worker:
         self.host = host
         self.name = host.name
         self.rng = random.Random(host.rng.random())
-        self.coordinator = Coordinator(RaftBackend(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name))
+        self.coordinator = Coordinator(
+            RaftBackend(TcpConnector(endpoints, Secrets.of(None)), env=host.env(), node_id=host.name)
+        )
         self._held = raft_of(self.coordinator).held
         self._asked: dict[Request, float] = {}
         self._granted_until: dict[int, float] = {}

@@ -166,7 +166,11 @@ class WorkerPool:
 
 def command_of(module: str, function: str) -> list[str]:
     """What runs a child that does this."""
-    return [sys.executable, "-c", f"from tests.sim import worker_pool; from {module} import {function} as do; worker_pool.serve(do)"]
+    return [
+        sys.executable,
+        "-c",
+        f"from tests.sim import worker_pool; from {module} import {function} as do; worker_pool.serve(do)",
+    ]
 
 
 def serve(do: Callable[[Job], Any]) -> None:

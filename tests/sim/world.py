@@ -34,7 +34,12 @@ class World(SimWorld):
     """Everything of one seed."""
 
     def __init__(
-        self, rng: random.Random, settings: GroupSettings, workers: int = 3, durability: Durability = "fsync", work: str = "all"
+        self,
+        rng: random.Random,
+        settings: GroupSettings,
+        workers: int = 3,
+        durability: Durability = "fsync",
+        work: str = "all",
     ) -> None:
         super().__init__(rng)
         self.settings = settings

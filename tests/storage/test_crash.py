@@ -16,7 +16,9 @@ from tests.storage.random_history import RandomHistory
 pytestmark = pytest.mark.fast
 
 
-def life(story: RandomHistory | None, drive: SimDisk, seed: int, durability: Durability, steps: int) -> RandomHistory | None:
+def life(
+    story: RandomHistory | None, drive: SimDisk, seed: int, durability: Durability, steps: int
+) -> RandomHistory | None:
     """Begin, or go on with, a story. None: the first life ended before there was a storage."""
     try:
         if story is None:

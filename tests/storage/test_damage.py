@@ -249,7 +249,9 @@ def test_a_cut_is_told_with_file_and_offset(caplog: pytest.LogCaptureFixture) ->
     _, start, end = records_of([Segment(name, data)])[-1]
     drive.set_file(name, flipped(data, end - 1, 1))
     with caplog.at_level(logging.WARNING):
-        storage = open_storage(SteppedEnv(drive, random.Random(1)).port, "/srv/n1", "fsync", segment_bytes=SEGMENT_BYTES)
+        storage = open_storage(
+            SteppedEnv(drive, random.Random(1)).port, "/srv/n1", "fsync", segment_bytes=SEGMENT_BYTES
+        )
     assert storage.journal[:] == held[-1][:-1]
     (told,) = [record.getMessage() for record in caplog.records if "journal.tail_cut" in record.getMessage()]
     assert f"file=/srv/n1/{name}" in told

@@ -55,4 +55,6 @@ def test_a_directory_that_is_closed_to_this_user_is_a_usage_error(mode: int) -> 
         path = f"{above}/n1"
         said = run_as_anybody(CLOSED, path, str(mode))
         assert f"data directory '{path}/closed' cannot be used: Permission denied" in said
-        assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in said, "the directory itself is in order"
+        assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in said, (
+            "the directory itself is in order"
+        )

@@ -265,7 +265,11 @@ def test_an_unknown_durability_is_refused_and_not_taken_for_a_weaker_one() -> No
 def test_what_a_power_cut_takes_is_said_at_the_start(durability: Durability, caplog: pytest.LogCaptureFixture) -> None:
     _, storage = opened(SimDisk(), durability)
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert said == (["storage.durability durability=process survives a killed process, not a power cut"] if durability == "process" else [])
+    assert said == (
+        ["storage.durability durability=process survives a killed process, not a power cut"]
+        if durability == "process"
+        else []
+    )
     storage.close()
 
 

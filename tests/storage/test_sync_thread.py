@@ -50,7 +50,10 @@ def test_a_write_ends_while_another_thread_keeps_the_interpreter(desk: Desk) -> 
     assert desk.write(desk.file) is None
     thread: Any = desk.work._sync_thread
     # A function of a PyDLL keeps the interpreter while it waits.
-    poll, polled = ctypes.PyDLL(None).poll, ctypes.create_string_buffer(struct.pack("ihh", thread.finished, select.POLLIN, 0))
+    poll, polled = (
+        ctypes.PyDLL(None).poll,
+        ctypes.create_string_buffer(struct.pack("ihh", thread.finished, select.POLLIN, 0)),
+    )
     desk.work.write(desk.file, b"s", 8, print)
     assert poll(polled, 1, 20_000) == 1
     assert desk.path.read_bytes() == b"\0\0records"

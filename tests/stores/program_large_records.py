@@ -22,7 +22,11 @@ def relay(listener: socket.socket, port: int) -> None:
     plain, _ = listener.accept()
     plain.recv(8)
     plain.send(b"S")
-    client, server, answer = context.wrap_socket(plain, server_side=True), socket.create_connection(("127.0.0.1", port)), b""
+    client, server, answer = (
+        context.wrap_socket(plain, server_side=True),
+        socket.create_connection(("127.0.0.1", port)),
+        b"",
+    )
     while True:
         if client in select.select([client, server], [], [])[0]:
             server.sendall(client.recv(1 << 16))
@@ -35,7 +39,9 @@ if __name__ == "__main__":
     url, listener = sys.argv[1], socket.create_server(("127.0.0.1", 0))
     port = urlsplit(url).port
     threading.Thread(target=relay, args=(listener, port), daemon=True).start()
-    store = lookup.find(url.replace(f":{port}", f":{listener.getsockname()[1]}") + "?sslmode=require&gssencmode=disable").store()
+    store = lookup.find(
+        url.replace(f":{port}", f":{listener.getsockname()[1]}") + "?sslmode=require&gssencmode=disable"
+    ).store()
     store.open(20)
     for number in range(1, 40):
         store.swap(f"r/{number}", None, Document(str(number), b"x" * 3000), 10)

@@ -55,7 +55,11 @@ def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object
             next_holder()
             restart()
         thawed = notes()[-1].at
-        eventually(lambda: len({note.pid for note in notes() if note.at > thawed}) == 3, PATIENCE_S, "all three have held the name since")
+        eventually(
+            lambda: len({note.pid for note in notes() if note.at > thawed}) == 3,
+            PATIENCE_S,
+            "all three have held the name since",
+        )
     tokens = [note.token for note in notes()]
     assert tokens == sorted(tokens), "a holder worked after its successor had begun, or a token fell"
     assert len({(note.token, note.pid) for note in notes()}) == len(set(tokens)), "two processes had one token"

@@ -47,7 +47,9 @@ class Server:
         return False
 
     def start(self) -> None:
-        self.process = subprocess.Popen(self.command, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(
+            self.command, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
         eventually(self.answers, self.patience_s, f"{self.command[0]} answers")
 
     def stop(self) -> None:
@@ -80,11 +82,40 @@ class Postgres(Server):
         super().__init__()
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         if primary is None:
-            make = [f"{programs}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", "data"]
+            make = [
+                f"{programs}/initdb",
+                "--username=shop",
+                "--auth=trust",
+                "--no-sync",
+                "--encoding=UTF8",
+                "--locale=C",
+                "data",
+            ]
         else:
-            make = [f"{programs}/pg_basebackup", "-d", primary.url, "-D", "data", "-R", "--no-sync", "--checkpoint=fast"]
+            make = [
+                f"{programs}/pg_basebackup",
+                "-d",
+                primary.url,
+                "-D",
+                "data",
+                "-R",
+                "--no-sync",
+                "--checkpoint=fast",
+            ]
         subprocess.run(make, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, check=True)
-        self.command = [f"{programs}/postgres", "-D", "data", "-k", "", "-h", "127.0.0.1", "-p", str(self.port), "-c", "fsync=off"]
+        self.command = [
+            f"{programs}/postgres",
+            "-D",
+            "data",
+            "-k",
+            "",
+            "-h",
+            "127.0.0.1",
+            "-p",
+            str(self.port),
+            "-c",
+            "fsync=off",
+        ]
 
     def ask(self, *words: Any) -> Any:
         with self.psycopg.connect(self.url, autocommit=True) as connection:
@@ -100,8 +131,12 @@ class PgBouncer(Server):
         super().__init__()
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         with open(f"{self.home}/pgbouncer.ini", "w") as file:
-            file.write(f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=shop\n[pgbouncer]\nlisten_addr = 127.0.0.1\n")
-            file.write(f"listen_port = {self.port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n")
+            file.write(
+                f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=shop\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
+            )
+            file.write(
+                f"listen_port = {self.port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n"
+            )
         self.command = [command, "pgbouncer.ini"]
 
     def ask(self, *words: Any) -> Any:
@@ -121,7 +156,9 @@ class Redis(Server):
         self.command = [command, "redis.conf", *["--sentinel"] * sentinel]
 
     def ask(self, *words: Any) -> Any:
-        connection = self.redis.Connection(host="127.0.0.1", port=self.port, protocol=2, decode_responses=True, socket_timeout=5)
+        connection = self.redis.Connection(
+            host="127.0.0.1", port=self.port, protocol=2, decode_responses=True, socket_timeout=5
+        )
         try:
             connection.send_command(*words or ["PING"])
             return connection.read_response()

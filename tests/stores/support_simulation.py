@@ -103,7 +103,11 @@ class World:
     def _disturb(self) -> None:
         draw, process = self.random, self.random.choice(self.processes)
         if draw.random() < 0.6:
-            setattr(draw.choice(self.processes), draw.choice(("frozen_until", "cut_off_until")), self.now + draw.uniform(0.5, 6))
+            setattr(
+                draw.choice(self.processes),
+                draw.choice(("frozen_until", "cut_off_until")),
+                self.now + draw.uniform(0.5, 6),
+            )
         if self.fault == "store's clock":
             self.store_ahead = draw.choice((-3600, -5, 5, 3600))
         elif self.fault == "client's clock":
@@ -173,8 +177,16 @@ class World:
             wrong += twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
             if name == "one" and self.fault != "store forgets":
                 wrong += check_records(calls.values())
-                late = [(at, token) for at, token in self.landed for hold in ordered if hold.token > token and hold.told < at]
-                wrong += [f"a write under token {token} landed at {at:.4f}, after its successor had begun" for at, token in late]
+                late = [
+                    (at, token)
+                    for at, token in self.landed
+                    for hold in ordered
+                    if hold.token > token and hold.told < at
+                ]
+                wrong += [
+                    f"a write under token {token} landed at {at:.4f}, after its successor had begun"
+                    for at, token in late
+                ]
         return wrong
 
     @property
@@ -258,7 +270,9 @@ class Process:
 
     def _revocation(self, name: str) -> Task[int]:
         revocation = self.documents.new_id()
-        return Task(self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, self.world.force, revocation), 1.0)
+        return Task(
+            self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, self.world.force, revocation), 1.0
+        )
 
     def program(self) -> Program:
         draw, history, sweeps = self.random, self.world.history, self.world.fault == "sweep"
@@ -266,7 +280,9 @@ class Process:
             names = draw.choice((["one"], ["one"], ["one"], ["group"], ["group"], ["one", "group"]))
             most, lease_ms = draw.choice(NAMES[names[0]]), draw.choice((1000, 1000, 8000))
             wait_ms, min_ms = draw.choice((0, 20_000 if sweeps else 3000)), draw.choice((0, 0, 500))
-            spec = AcquireSpec(tuple(map(str.encode, names)), lease_ms, wait_ms, most, min_ms, draw.random() < 0.6, b"", b"p", True)
+            spec = AcquireSpec(
+                tuple(map(str.encode, names)), lease_ms, wait_ms, most, min_ms, draw.random() < 0.6, b"", b"p", True
+            )
             numbers = [history.call(self.name, "acquire", [name], max_leaders=most) for name in names]
             got = yield self.holding.acquire(spec, self.holding.timeout_s)
             if isinstance(got, list):
@@ -312,7 +328,9 @@ class Process:
                 expected = found.version if found else 0
                 history.returned(number, "ok", version=expected, value=found and found.value.decode())
         write = RecordWrite("key", self.documents.new_id().encode(), lease.hold, expected, self.documents.new_id())
-        number = history.call(self.name, "put", ["key"], value=(write.value or b"").decode(), expected=expected, token=lease.token)
+        number = history.call(
+            self.name, "put", ["key"], value=(write.value or b"").decode(), expected=expected, token=lease.token
+        )
         task = Task(self.loop, "put", lambda _: write.run(self.rules), self.holding.timeout_s)
         task.ended = lambda _: write.end()
         written = yield task

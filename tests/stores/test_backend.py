@@ -70,7 +70,9 @@ def run(coordinator: tenure.Coordinator, rule: Callable[[StoreBackend], Rule[Any
     return backend.run(backend.task("test", lambda _: rule(backend), 5.0))
 
 
-def lose_next_answer(monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None) -> None:
+def lose_next_answer(
+    monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None
+) -> None:
     """The next swap of such a key happens, and then its connection breaks."""
 
     def swap(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
@@ -118,7 +120,9 @@ def test_further_write_after_the_release_is_refused(coordinator: tenure.Coordina
         coordinator.records.put("key", b"second", lease=lease)
 
 
-def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_write_happens_once(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with tenure.connect(url) as other:
         lose_next_answer(monkeypatch, "r/", lambda: other.records.put("key", b"later"))
         assert coordinator.records.put("key", b"first", expected_version=0).value == b"first"
@@ -128,7 +132,9 @@ def test_repeated_write_happens_once(coordinator: tenure.Coordinator, url: str, 
         assert [record.value for _, record in other.records.list()] == [b"later"]
 
 
-def test_further_write_of_a_record_is_one_request(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_further_write_of_a_record_is_one_request(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
     lease, asked, send = held(coordinator, lease_time=600), [], StoreLoop.send
 
@@ -160,7 +166,9 @@ def test_further_write_is_refused_after_a_revocation(
         coordinator.records.put("key", b"second", lease=lease)
 
 
-def test_grant_that_its_caller_never_heard_of_is_taken_back(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grant_that_its_caller_never_heard_of_is_taken_back(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*_: object) -> Any:
         raise ConnectionResetError
 
@@ -168,7 +176,9 @@ def test_grant_that_its_caller_never_heard_of_is_taken_back(coordinator: tenure.
         lose_next_answer(outage, "n/", lambda: outage.setattr(MemoryStore, "swap", refuse))
         with pytest.raises(tenure.Indeterminate):
             coordinator.acquire("job", timeout=0.2)
-    eventually(lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the name is free")
+    eventually(
+        lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the name is free"
+    )
 
 
 def test_forgotten_holder_does_not_come_back_beside_its_successor(url: str, forget: Callable[[], None]) -> None:
@@ -187,7 +197,9 @@ def test_forgotten_holder_comes_back_after_a_grant_that_was_given_back(url: str,
         assert isinstance(forgotten.extend(), Extended)
 
 
-def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_successor(url: str, forget: Callable[[], None]) -> None:
+def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_successor(
+    url: str, forget: Callable[[], None]
+) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
         other.revoke("job", force=True)
         with held(other) as successor:
@@ -232,7 +244,9 @@ def test_release_after_a_loss_is_confirmed_and_keeps_the_min_lease_time(url: str
         assert coordinator.group_state("job").available_slots == 0
 
 
-def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read = MemoryStore.read
     earlier: list[int] = []
 
@@ -264,14 +278,18 @@ def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: py
             assert lease is not None
             monkeypatch.setattr(MemoryStore, "swap", slow)
             under, calls = (lease, 70) if fenced else (None, 280)
-            await asyncio.gather(*(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls)))
+            await asyncio.gather(
+                *(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls))
+            )
             assert await lease.release()
             assert not lease.lost.is_set()
 
     asyncio.run(burst())
 
 
-def test_late_answer_does_not_end_a_lease_that_has_come_back(url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_answer_does_not_end_a_lease_that_has_come_back(
+    url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     read = MemoryStore.read
 
     def late(*asked: Any) -> Seen:
@@ -293,7 +311,9 @@ def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, m
         tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
 
 
-@pytest.mark.parametrize(("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")])
+@pytest.mark.parametrize(
+    ("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")]
+)
 def test_unreadable_document_fails_its_name_alone_and_stays(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str
 ) -> None:
@@ -330,7 +350,9 @@ def test_caller_that_looks_only_once_gets_a_dead_holders_name(coordinator: tenur
     eventually(look_once, 10.0, "both clocks say that the lease is over")
 
 
-def test_nobody_is_notified_unless_somebody_waits(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nobody_is_notified_unless_somebody_waits(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     wakes = []
 
     def swap(store: MemoryStore, key: str, version: object, new: Document, timeout: float) -> tuple[bool, Seen]:
@@ -355,7 +377,9 @@ def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator
         list(threads.map(take, (coordinator, other), ("ab", "ba")))
 
 
-def test_sweep_deletes_only_what_is_over(coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_deletes_only_what_is_over(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     free, dead = held(coordinator, "free"), held(coordinator, "dead", lease_time=0.1)
     held(coordinator, "held")
     free.release()
@@ -375,7 +399,10 @@ def test_sweep_deletes_only_what_is_over(coordinator: tenure.Coordinator, url: s
 def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenure.Coordinator) -> None:
     with coordinator.watch() as watch:
         held(coordinator, lease_time=0.1)
-        assert [event.kind for event in (watch.next(5), watch.next(5)) if isinstance(event, LeaseEvent)] == ["granted", "expired"]
+        assert [event.kind for event in (watch.next(5), watch.next(5)) if isinstance(event, LeaseEvent)] == [
+            "granted",
+            "expired",
+        ]
         for _ in range(9):
             held(coordinator).release()
         assert isinstance(watch.next(5), WatchGap)
@@ -383,13 +410,21 @@ def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenur
 
 def test_namespaces_keep_applications_apart(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_CONNECT", f"{url}?namespace=shop")
-    with tenure.connect() as shop, tenure.connect(url, namespace="shop") as same, tenure.connect(url) as other, held(shop), held(other):
+    with (
+        tenure.connect() as shop,
+        tenure.connect(url, namespace="shop") as same,
+        tenure.connect(url) as other,
+        held(shop),
+        held(other),
+    ):
         assert same.acquire("job") is None
 
 
 def test_provider_is_found_by_its_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     point = importlib.metadata.EntryPoint("mine", f"{MemoryStore.__module__}:MemoryStore", lookup.ENTRY_POINTS)
-    monkeypatch.setattr(importlib.metadata, "entry_points", lambda group: importlib.metadata.EntryPoints([point]).select(group=group))
+    monkeypatch.setattr(
+        importlib.metadata, "entry_points", lambda group: importlib.metadata.EntryPoints([point]).select(group=group)
+    )
     assert lookup.find("mine+driver://host").provider is MemoryStore
     with pytest.raises(tenure.UsageError, match=r"no store is known for other:.*mine"):
         tenure.connect("other://host")
@@ -402,7 +437,11 @@ def test_node_that_is_named_like_a_store_is_no_url() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *(f"{scheme}://app:{word}@127.0.0.1:1/0" for scheme in ("postgresql", "redis") for word in ("horse", "a@horse", "horse/x?y")),
+        *(
+            f"{scheme}://app:{word}@127.0.0.1:1/0"
+            for scheme in ("postgresql", "redis")
+            for word in ("horse", "a@horse", "horse/x?y")
+        ),
         "postgresql://app:horse%zz@127.0.0.1:1/0",
         "postgresql://app:a/b?horse=c@127.0.0.1:1/0",
         "postgresql://app:a/b?port=1&horse@127.0.0.1:1/0",
@@ -413,7 +452,9 @@ def test_node_that_is_named_like_a_store_is_no_url() -> None:
         "nosuch://app:horse@127.0.0.1",
     ],
 )
-def test_password_is_in_no_error_and_no_log(text: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_is_in_no_error_and_no_log(
+    text: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def quote(host: str, *_: object, **__: object) -> Any:
         raise OSError(f"cannot resolve {host}")
 

@@ -27,7 +27,10 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_locked_command_is_listed_and_ends_when_it_is_revoked(url: str) -> None:
-    with tenure.connect() as coordinator, subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "3", "--", "sleep", "30"]) as lock:
+    with (
+        tenure.connect() as coordinator,
+        subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "3", "--", "sleep", "30"]) as lock,
+    ):
         eventually(lambda: coordinator.state("job").status == "held", 20.0, "the command runs")
         assert [lease["name"] for lease in json.loads(command("leases", "--json").stdout)["leases"]] == ["job"]
         assert command("revoke", "job").returncode == 0
@@ -47,7 +50,11 @@ def test_command_for_raft_nodes_says_so(url: str) -> None:
 def test_page_shows_leases_and_promises(url: str) -> None:
     httpx = pytest.importorskip("httpx")
     pytest.importorskip("starlette")
-    with tenure.connect() as coordinator, serving(coordinator) as address, tenure.LeaderElector(coordinator).leading("job"):
+    with (
+        tenure.connect() as coordinator,
+        serving(coordinator) as address,
+        tenure.LeaderElector(coordinator).leading("job"),
+    ):
         assert httpx.get(f"{address}/readyz").json() == {"ready": True}
         overview = httpx.get(f"{address}/api/overview", auth=VIEWER).json()
         assert (overview["store"], overview["promises"]) == ("sqlite", coordinator.promises.sentences())

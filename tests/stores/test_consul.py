@@ -84,6 +84,12 @@ def test_token_that_has_worked_and_is_unknown_now_is_an_outage(server: Consul) -
     """A server that has just started answers so, until it has read its log."""
     token = server.ask("acl/token", {"Policies": [{"Name": "tenure"}]})
     with TestConsul().opened(f"{server.url.rpartition('=')[0]}={token['SecretID']}") as store:
-        http("DELETE", f"https://127.0.0.1:{server.port}/v1/acl/token/{token['AccessorID']}", None, server.authority, "Bearer admin")
+        http(
+            "DELETE",
+            f"https://127.0.0.1:{server.port}/v1/acl/token/{token['AccessorID']}",
+            None,
+            server.authority,
+            "Bearer admin",
+        )
         with pytest.raises(tenure.Unavailable, match="ACL not found"):
             store.read("n/a", 10.0)

@@ -91,7 +91,9 @@ def test_account_that_may_not_create_tables_is_shown_sql_that_works(server: Post
         administrator.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         with pytest.raises(tenure.UsageError, match="CREATE TABLE tenure_documents"):
             tenure.connect(guest)
-        sql = subprocess.check_output([sys.executable, "-m", "tenure", "init", "--connect", guest, "--print"], text=True)
+        sql = subprocess.check_output(
+            [sys.executable, "-m", "tenure", "init", "--connect", guest, "--print"], text=True
+        )
         administrator.execute(sql.replace("-- If another role runs this: ", "").replace("your_role", "guest"))
     with tenure.connect(guest) as coordinator:
         assert held(coordinator, timeout=2).release()
@@ -117,7 +119,9 @@ def test_another_search_path_does_not_get_leases_of_its_own_unasked(url: str) ->
     tenure.connect(tenant).close()
 
 
-@pytest.mark.parametrize("query", ["pgbouncer=true&connection_limit=1&pool_timeout=5", "prepared_statement_cache_size=0&ssl=disable"])
+@pytest.mark.parametrize(
+    "query", ["pgbouncer=true&connection_limit=1&pool_timeout=5", "prepared_statement_cache_size=0&ssl=disable"]
+)
 def test_parameters_of_other_drivers_pools_are_ignored(url: str, query: str) -> None:
     tenure.connect(f"{url}?{query}").close()
 
@@ -190,7 +194,11 @@ def test_deleted_row_is_a_free_name(url: str) -> None:
 
 @pytest.mark.long
 def test_renewals_do_not_bloat_the_table(url: str) -> None:
-    with tenure.connect(url) as coordinator, held(coordinator, auto_extend=True) as lease, psycopg.connect(url) as administrator:
+    with (
+        tenure.connect(url) as coordinator,
+        held(coordinator, auto_extend=True) as lease,
+        psycopg.connect(url) as administrator,
+    ):
         administrator.autocommit, sizes = True, []
         for _ in range(2):
             assert all(isinstance(lease.extend(), Extended) for _ in range(1000))
@@ -199,7 +207,11 @@ def test_renewals_do_not_bloat_the_table(url: str) -> None:
 
 
 def test_holder_keeps_its_name_through_truncate(url: str) -> None:
-    with tenure.connect(f"{url}?grace=1.5") as one, tenure.connect(f"{url}?grace=1.5") as other, held(one, auto_extend=True) as lease:
+    with (
+        tenure.connect(f"{url}?grace=1.5") as one,
+        tenure.connect(f"{url}?grace=1.5") as other,
+        held(one, auto_extend=True) as lease,
+    ):
         with psycopg.connect(url) as connection:
             connection.execute("TRUNCATE tenure_documents")
         assert other.acquire("job") is None
@@ -243,7 +255,9 @@ def _transaction(library: str, url: str) -> Iterator[Any]:
             yield connection
         return
     sqlalchemy, orm = pytest.importorskip("sqlalchemy"), pytest.importorskip("sqlalchemy.orm")
-    engine = sqlalchemy.create_engine(url.replace("postgresql:", f"postgresql+{library.split('-')[1]}:"), poolclass=sqlalchemy.NullPool)
+    engine = sqlalchemy.create_engine(
+        url.replace("postgresql:", f"postgresql+{library.split('-')[1]}:"), poolclass=sqlalchemy.NullPool
+    )
     with orm.Session(engine) if library.startswith("session") else engine.begin() as connection:
         yield connection
 
@@ -280,10 +294,18 @@ def test_frozen_transaction_is_ended_after_the_lease_time(url: str, servers_limi
 
 
 def test_fence_outside_a_transaction_is_refused(url: str) -> None:
-    with tenure.connect(url) as coordinator, held(coordinator) as lease, psycopg.connect(url, autocommit=True) as connection:
+    with (
+        tenure.connect(url) as coordinator,
+        held(coordinator) as lease,
+        psycopg.connect(url, autocommit=True) as connection,
+    ):
         with pytest.raises(tenure.UsageError, match="outside a transaction"):
             fence(connection, lease)
-        with tenure.local() as local, held(local) as elsewhere, pytest.raises(tenure.UsageError, match="does not work on local"):
+        with (
+            tenure.local() as local,
+            held(local) as elsewhere,
+            pytest.raises(tenure.UsageError, match="does not work on local"),
+        ):
             fence(connection, elsewhere)
 
 
@@ -294,7 +316,9 @@ def test_fence_in_an_async_session(url: str, driver: str) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy.ext.asyncio")
 
     async def check(lease: tenure.Lease, isolation: str) -> None:
-        engine = sqlalchemy.create_async_engine(url.replace("postgresql:", f"postgresql+{driver}:"), isolation_level=isolation)
+        engine = sqlalchemy.create_async_engine(
+            url.replace("postgresql:", f"postgresql+{driver}:"), isolation_level=isolation
+        )
         try:
             async with sqlalchemy.AsyncSession(engine) as session:
                 await session.run_sync(fence, lease)
@@ -335,6 +359,8 @@ def test_connections_are_few_and_end_with_the_coordinator(server: Postgres, url:
         return len(server.ask("SELECT pid FROM pg_stat_activity WHERE datname = %s", [url.rpartition("/")[2]]))
 
     with tenure.connect(url) as coordinator, ThreadPoolExecutor(16) as threads:
-        assert all(threads.map(lambda number: held(coordinator, f"job-{number % 8}", wait_time=20).release(), range(64)))
+        assert all(
+            threads.map(lambda number: held(coordinator, f"job-{number % 8}", wait_time=20).release(), range(64))
+        )
         assert 1 <= connections() <= 5
     eventually(lambda: connections() == 0, 5.0, "all connections have ended")

@@ -50,10 +50,16 @@ class TestCluster(StoreContract):
     def store_url(cls) -> Iterator[str]:
         buses = free_ports(2)
         with contextlib.ExitStack() as stack:
-            empty, full = (stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses)
+            empty, full = (
+                stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses
+            )
             full.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
             empty.ask("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
-            eventually(lambda: all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full)), 20.0, "the Cluster is formed")
+            eventually(
+                lambda: all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full)),
+                20.0,
+                "the Cluster is formed",
+            )
             yield empty.url
 
 
@@ -102,10 +108,14 @@ def test_tls_checks_the_certificate(tmp_path: Path) -> None:
 
 def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        tenure.connect(server.url.replace("//", f"//127.0.0.1:{silent.getsockname()[1]},") + "?namespace=second", timeout=2).close()
+        tenure.connect(
+            server.url.replace("//", f"//127.0.0.1:{silent.getsockname()[1]},") + "?namespace=second", timeout=2
+        ).close()
 
 
-@pytest.mark.parametrize("setting", ['rename-command INFO ""', "user default on nopass ~* &* +@all -@dangerous", 'rename-command EVAL ""'])
+@pytest.mark.parametrize(
+    "setting", ['rename-command INFO ""', "user default on nopass ~* &* +@all -@dangerous", 'rename-command EVAL ""']
+)
 def test_server_that_withholds_a_command_is_refused_with_advice(setting: str) -> None:
     with Redis(setting).running() as own, pytest.raises(tenure.UsageError, match=r"\+info"):
         tenure.connect(own.url, timeout=2)
@@ -182,7 +192,9 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
     with Redis("maxmemory 64mb", "maxmemory-policy allkeys-lru").running() as own:
         examined = command("doctor", "--connect", own.url)
         assert examined.returncode == 1
-        assert all(words in examined.stdout for words in ("Eviction", "nothing is granted for another", "Records may go back"))
+        assert all(
+            words in examined.stdout for words in ("Eviction", "nothing is granted for another", "Records may go back")
+        )
         own.ask("REPLICAOF", "127.0.0.1", server.port)
         with pytest.raises(tenure.Unavailable, match="replica"):
             tenure.connect(own.url, timeout=0.3)

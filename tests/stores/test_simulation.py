@@ -46,20 +46,37 @@ def _from_the_reply(rules: LeaseRules, done: Any, end: float) -> float:
 
 
 BREAKS: dict[str, tuple[str, type, str, Any]] = {
-    "the store's clock alone": ("store's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_store + SLACK_S),
-    "the client's clock alone": ("client's clock", Documents, "by_clocks", lambda _, by_store, by_wall: by_wall + SLACK_S),
+    "the store's clock alone": (
+        "store's clock",
+        Documents,
+        "by_clocks",
+        lambda _, by_store, by_wall: by_store + SLACK_S,
+    ),
+    "the client's clock alone": (
+        "client's clock",
+        Documents,
+        "by_clocks",
+        lambda _, by_store, by_wall: by_wall + SLACK_S,
+    ),
     "no grace period": ("store forgets", Grace, "left", _no_grace),
     "no limit on trust": ("store forgets", Grace, "trust_s", lambda _, epoch: 1e6),
     "a plain counter": ("store forgets", Documents, "number_after", lambda _, last: last + 1),
     "no settling": ("store's clock", LeaseRules, "settle", lambda *_: iter(())),
     "counting from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
-    "a late reading of the clock taken for new": ("sweep", Documents, "_note", lambda own, seen, sent: _note(own, seen, own.clock())),
+    "a late reading of the clock taken for new": (
+        "sweep",
+        Documents,
+        "_note",
+        lambda own, seen, sent: _note(own, seen, own.clock()),
+    ),
     "older rivals stay": ("store forgets", LeaseRules, "_prevail", lambda *_: None),
 }
 
 
 # A break that only a sweep shows takes hundreds of seeds.
-@pytest.mark.parametrize("broken", [pytest.param(each, marks=[pytest.mark.long] * (BREAKS[each][0] == "sweep")) for each in BREAKS])
+@pytest.mark.parametrize(
+    "broken", [pytest.param(each, marks=[pytest.mark.long] * (BREAKS[each][0] == "sweep")) for each in BREAKS]
+)
 def test_broken_rule_is_found(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, method, instead = BREAKS[broken]
     monkeypatch.setattr(owner, method, instead)

@@ -84,7 +84,9 @@ def test_with_a_name_for_each_order_it_stands_for_the_last_ones_only(
     orders = [f"order/{number}" for number in range(20)]
     for name in orders:
         assert isinstance(form.run(elector, name), Elected)
-    eventually(lambda: [name for name in orders if stands(coordinator, name)] == orders[-4:], what="the others are withdrawn")
+    eventually(
+        lambda: [name for name in orders if stands(coordinator, name)] == orders[-4:], what="the others are withdrawn"
+    )
     assert stands(coordinator, "always") == ["a"]
     # A withdrawn candidate can register again.
     assert isinstance(form.run(elector, orders[0]), Elected)

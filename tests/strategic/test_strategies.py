@@ -28,7 +28,9 @@ STRATEGIES: list[strategic.Strategy] = [
     strategic.ScoredStrategy(strategic.IdleTimeScorer()),
     strategic.ScoredStrategy(strategic.RecentSuccessScorer()),
     strategic.ScoredStrategy(strategic.WeightScorer()),
-    strategic.ScoredStrategy(strategic.WeightedScorer((strategic.WeightScorer(), 2.0), (strategic.IdleTimeScorer(), -0.5))),
+    strategic.ScoredStrategy(
+        strategic.WeightedScorer((strategic.WeightScorer(), 2.0), (strategic.IdleTimeScorer(), -0.5))
+    ),
 ]
 
 times = st.integers(0, 10**9).map(lambda ms: ms / 1000)
@@ -142,7 +144,9 @@ def test_a_random_draw_changes_with_the_view_unless_it_has_a_seed() -> None:
     assert drawn == {"n0", "n1", "n2", "n3"}
     drawn = {strategic.RandomStrategy().elect(view(*crowd, last_token=token)).winner for token in range(50)}
     assert drawn == {"n0", "n1", "n2", "n3"}
-    assert len({strategic.RandomStrategy(3).elect(view(*crowd, revision=revision)).winner for revision in range(50)}) == 1
+    assert (
+        len({strategic.RandomStrategy(3).elect(view(*crowd, revision=revision)).winner for revision in range(50)}) == 1
+    )
     assert len({strategic.RandomStrategy(seed).elect(view(*crowd)).winner for seed in range(50)}) == 4
 
 

@@ -23,7 +23,9 @@ def main(nodes: str, label: str) -> None:
         held = coordinator.acquire(f"held/{label}", lease_time=10, auto_extend=True)
         assert held is not None
         elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(lease_time=10, auto_extend=True))
-        with tenure.leader_scheduled(elector, "tick", every=0.5, catch_up="all")(lambda due: say("due", due.timestamp())):
+        with tenure.leader_scheduled(elector, "tick", every=0.5, catch_up="all")(
+            lambda due: say("due", due.timestamp())
+        ):
             # The test closes the standard input to end this.
             while not select.select([0], [], [], 0)[0]:
                 lease = coordinator.acquire("counter", lease_time=10, wait_time=60, auto_extend=True)

@@ -24,7 +24,9 @@ ENDPOINTS, FORK, OPENER, STATE = os.environ.get("FORKS_ARGUMENTS", "").split() o
 OPENERS: dict[str, Callable[[], tenure.Coordinator]] = {
     "connect": lambda: tenure.connect(ENDPOINTS),
     "join": lambda: tenure.join(ENDPOINTS, single=True, data_dir="data"),
-    "join_or_connect": lambda: tenure.cluster.join_or_connect(os.path.abspath("node.sock"), ENDPOINTS, single=True, data_dir="data"),
+    "join_or_connect": lambda: tenure.cluster.join_or_connect(
+        os.path.abspath("node.sock"), ENDPOINTS, single=True, data_dir="data"
+    ),
 }
 OPTIONS = tenure.ElectionOptions(wait_time=0, min_lease_time=50)
 

@@ -74,7 +74,9 @@ def unmarked() -> int:
 
 
 def as_nobody(*command: str) -> int:
-    started = subprocess.Popen([*command, f"echo $$; exec sleep {WORK_S}"], stdout=subprocess.PIPE, start_new_session=True)
+    started = subprocess.Popen(
+        [*command, f"echo $$; exec sleep {WORK_S}"], stdout=subprocess.PIPE, start_new_session=True
+    )
     assert started.stdout is not None
     return int(started.stdout.readline())
 

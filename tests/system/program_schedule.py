@@ -24,5 +24,8 @@ def work(due: datetime) -> None:
 
 if __name__ == "__main__":
     options = tenure.ElectionOptions(lease_time=1, auto_extend=True)
-    with tenure.connect(NODES) as coordinator, tenure.leader_scheduled(tenure.LeaderElector(coordinator, options), "job", every=0.2)(work):
+    with (
+        tenure.connect(NODES) as coordinator,
+        tenure.leader_scheduled(tenure.LeaderElector(coordinator, options), "job", every=0.2)(work),
+    ):
         sys.stdin.read()

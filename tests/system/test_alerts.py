@@ -71,7 +71,9 @@ def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
-    served |= {f"{name}_total" for name in COUNTERS} | {f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")}
+    served |= {f"{name}_total" for name in COUNTERS} | {
+        f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")
+    }
     pytest.importorskip("starlette")
     from tenure.web.answers import gauges
 
@@ -113,17 +115,27 @@ class Prometheus:
     def alerts(self) -> set[tuple[str, str]]:
         """What is wrong now, whether or not it has lasted long enough to be reported: the alert, and its member or name."""
         found = (self.ask("alerts") or {"alerts": []})["alerts"]
-        return {(each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", "")) for each in found}
+        return {
+            (each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", ""))
+            for each in found
+        }
 
 
 @contextmanager
-def prometheus(directory: Path, targets: list[str], rules: str = read(RULES), scrape: str = NODES) -> Iterator[Prometheus]:
+def prometheus(
+    directory: Path, targets: list[str], rules: str = read(RULES), scrape: str = NODES
+) -> Iterator[Prometheus]:
     (port,) = free_ports(1)
     config = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yml]\n"
     scrapes = re.sub(r"\[.*\]", json.dumps(targets), scrape)
     (directory / "alerts.yml").write_text(rules)
     (directory / "prometheus.yml").write_text(config + scrapes)
-    command = [needs("prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
+    command = [
+        needs("prometheus"),
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        f"--web.listen-address=127.0.0.1:{port}",
+    ]
     with (directory / "prometheus.log").open("w") as log:
         process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
     try:
@@ -140,11 +152,16 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
     registry = prometheus_client.CollectorRegistry()
     program, thread = prometheus_client.start_http_server(port, "127.0.0.1", registry)
     try:
-        with MeteredGroup(tmp_path) as group, prometheus(tmp_path, [*group.metrics.values(), f"127.0.0.1:{port}"]) as server:
+        with (
+            MeteredGroup(tmp_path) as group,
+            prometheus(tmp_path, [*group.metrics.values(), f"127.0.0.1:{port}"]) as server,
+        ):
             eventually(lambda: server.query("tenure_raft_term"), 60.0, "it scrapes")
             with tenure.connect(group.endpoints, role="admin") as coordinator:
                 elector = tenure.LeaderElector(
-                    coordinator, tenure.ElectionOptions(lease_time=1.0), metrics=tenure.observe.metrics.PrometheusMetrics(registry)
+                    coordinator,
+                    tenure.ElectionOptions(lease_time=1.0),
+                    metrics=tenure.observe.metrics.PrometheusMetrics(registry),
                 )
 
                 def work() -> None:
@@ -171,7 +188,10 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
 @pytest.mark.long
 def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_path: Path) -> None:
     needs("prometheus")
-    with MeteredGroup(tmp_path, names="poll,nightly-report") as group, prometheus(tmp_path, list(group.metrics.values())) as server:
+    with (
+        MeteredGroup(tmp_path, names="poll,nightly-report") as group,
+        prometheus(tmp_path, list(group.metrics.values())) as server,
+    ):
         with tenure.connect(group.endpoints) as coordinator:
             assert coordinator.acquire("poll", lease_time=300) is not None
         # Nothing was refused.
@@ -203,10 +223,18 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
         node.prefix = disk.prefix
         node.environ["LD_PRELOAD"] = str(library)
         node.options = (*node.options, "--durability", "fsync")
-        with prometheus(tmp_path, list(group.metrics.values()), rules) as server, group, tenure.connect(group.endpoints) as coordinator:
+        with (
+            prometheus(tmp_path, list(group.metrics.values()), rules) as server,
+            group,
+            tenure.connect(group.endpoints) as coordinator,
+        ):
             elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(lease_time=10, auto_extend=True))
             with tenure.leader_scheduled(elector, "nightly-report", every=0.1)(lambda due: over.wait(120)):
-                expected = {("TenureDiskNearlyFull", ""), ("TenureDiskSlow", ""), ("TenureRunWithoutEnd", "nightly-report")}
+                expected = {
+                    ("TenureDiskNearlyFull", ""),
+                    ("TenureDiskSlow", ""),
+                    ("TenureRunWithoutEnd", "nightly-report"),
+                }
                 try:
                     eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
                 finally:
@@ -224,7 +252,11 @@ def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
         coordinator.records.put("job/about/lost", encode(About("lost", "schedule", "every 60 s", 60_000, since=1.0)))
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
         with prometheus(tmp_path, [address], read(JOB_RULES), PAGE) as server:
-            expected = {("TenureJobFailed", "exchange-rates"), ("TenureJobInDoubt", "receipts"), ("TenureJobDidNotRun", "lost")}
+            expected = {
+                ("TenureJobFailed", "exchange-rates"),
+                ("TenureJobInDoubt", "receipts"),
+                ("TenureJobDidNotRun", "lost"),
+            }
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
             assert all(map(server.query, JOB_QUERIES))
             page.close()

@@ -128,14 +128,18 @@ def test_one_survivor_of_three_goes_on_alone_and_the_lost_are_refused(tmp_path: 
         held = before.acquire("job", lease_time=LEASE_S)
         assert held is not None
         # A node that was killed before it knew the id of its group would be refused for another reason.
-        eventually(lambda: all(getattr(node.status(), "cluster_id", "") for node in group.nodes), 20.0, "all know their group")
+        eventually(
+            lambda: all(getattr(node.status(), "cluster_id", "") for node in group.nodes), 20.0, "all know their group"
+        )
         for node in group.nodes:
             node.kill()
         survivor, lost, _ = group.nodes
         survivor.start()
         refused = what_it_has(survivor, tmp_path)
         assert refused.returncode == 69
-        assert "recover" in refused.stderr, "what it knows to be committed is nothing at all: such a backup would grant at once"
+        assert "recover" in refused.stderr, (
+            "what it knows to be committed is nothing at all: such a backup would grant at once"
+        )
         survivor.kill()
         call = ["recover", "--listen", survivor.address, "--single", "--data-dir", str(survivor.data_dir)]
         found = said(call, tmp_path)

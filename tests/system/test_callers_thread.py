@@ -69,7 +69,9 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[None]:
 
 
 @pytest.mark.parametrize("auto_extend", [False, True])
-def test_an_ordinary_run_needs_no_io_thread(received: list[None], coordinator: tenure.Coordinator, auto_extend: bool) -> None:
+def test_an_ordinary_run_needs_no_io_thread(
+    received: list[None], coordinator: tenure.Coordinator, auto_extend: bool
+) -> None:
     elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=auto_extend))
     for _ in range(100):
         assert isinstance(elector.run_if_leader("job", tenure.electors.extend_lease, 60), tenure.types.Extended)
@@ -127,7 +129,9 @@ def test_such_a_release_also_goes_first_while_the_io_thread_encodes_it(
         pass
 
 
-def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(
+    group: NodeGroup, coordinator: tenure.Coordinator
+) -> None:
     def work(closing: tenure.Coordinator, name: str) -> None:
         with contextlib.suppress(UsageError, LeaseLostError, Unavailable, Indeterminate):
             while True:
@@ -136,7 +140,9 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(group: N
 
     for number in range(20):
         closing = tenure.connect(group.endpoints)
-        threads = [threading.Thread(target=work, args=(closing, f"closing-{number}-{at}")) for at in range(1 + number % 3)]
+        threads = [
+            threading.Thread(target=work, args=(closing, f"closing-{number}-{at}")) for at in range(1 + number % 3)
+        ]
         for thread in threads:
             thread.start()
         eventually(lambda: coordinator.lease_history(f"closing-{number}-0"), 5.0, "they work")  # noqa: B023
@@ -147,7 +153,9 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(group: N
     assert list(coordinator.leases("closing-")) == []
 
 
-def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(
+    group: NodeGroup, coordinator: tenure.Coordinator
+) -> None:
     (node,) = group.nodes
     elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(min_lease_time=30))
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)

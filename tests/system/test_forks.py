@@ -22,12 +22,16 @@ def check(output: str, workers: int, state: str) -> None:
     assert len(reports) == workers, output
     assert sum(report["token"] is not None for report in reports) == 1
     assert len({node_id for report in reports for node_id in report["node_ids"]}) == workers
-    assert [report["parents"] for report in reports] == [["lost", "process_forked", 0.0] if state == "busy" else None] * workers
+    assert [report["parents"] for report in reports] == [
+        ["lost", "process_forked", 0.0] if state == "busy" else None
+    ] * workers
 
 
 def run(directory: Path, *arguments: str) -> str:
     command = [sys.executable, "-W", "ignore::DeprecationWarning", PROGRAM, *arguments]
-    done = subprocess.run(command, cwd=directory, env=environ(), capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        command, cwd=directory, env=environ(), capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout

@@ -15,12 +15,16 @@ def test_only_the_program_that_takes_the_majority_with_it_warns(caplog: pytest.L
     nodes = [f"127.0.0.1:{port}" for port in free_ports(3)]
     caplog.set_level("INFO", "tenure")
     with ExitStack() as stack:
-        first, second, _ = (stack.enter_context(tenure.join(node, nodes, ephemeral=True, ready_timeout=0)) for node in nodes)
+        first, second, _ = (
+            stack.enter_context(tenure.join(node, nodes, ephemeral=True, ready_timeout=0)) for node in nodes
+        )
         assert first.acquire("formed", timeout=20) is not None
         eventually(lambda: caplog.text.count("peer.connected") >= 6, 10.0, "all nodes are connected")
         caplog.clear()
         first.close()
-        eventually(lambda: caplog.text.count(f"peer.disconnected peer={nodes[0]}") >= 2, 10.0, "the others have noticed")
+        eventually(
+            lambda: caplog.text.count(f"peer.disconnected peer={nodes[0]}") >= 2, 10.0, "the others have noticed"
+        )
         second.close()
         eventually(lambda: f"peer.disconnected peer={nodes[1]}" in caplog.text, 10.0, "the last one has noticed")
     (warning,) = (message for message in caplog.messages if message.startswith("node.takes_majority"))

@@ -27,7 +27,9 @@ def join_two(one: dict[str, Any], other: dict[str, Any]) -> list[Any]:
 
 def test_different_secrets() -> None:
     a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
-    raised = join_two({"listen": a, "peers": b, "secret": "one secret"}, {"listen": b, "peers": a, "secret": "another secret"})
+    raised = join_two(
+        {"listen": a, "peers": b, "secret": "one secret"}, {"listen": b, "peers": a, "secret": "another secret"}
+    )
     for error in raised:
         assert isinstance(error, tenure.errors.AuthenticationError), raised
         assert "have different secrets for the role peer" in error.detail

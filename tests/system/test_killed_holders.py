@@ -53,7 +53,9 @@ class Holder:
 
     def __init__(self, endpoints: str, starts: str = "nothing", *more: str) -> None:
         command = [sys.executable, "-m", HOLDER, endpoints, starts, *more]
-        self.process = subprocess.Popen(command, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen(
+            command, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
 
     def wait(self) -> None:
         assert self.process.stdout is not None
@@ -126,7 +128,9 @@ def test_it_is_not_free_while_something_runs_that_the_process_had_started(
 
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("left", ["unmarked", "su", "runuser"])
-def test_child_that_lost_the_mark_keeps_the_name_taken(group: NodeGroup, coordinator: tenure.Coordinator, left: str) -> None:
+def test_child_that_lost_the_mark_keeps_the_name_taken(
+    group: NodeGroup, coordinator: tenure.Coordinator, left: str
+) -> None:
     if left != "unmarked":
         needs_root(left)
     holder = Holder(group.endpoints, left)
@@ -145,7 +149,9 @@ def test_lock_keeps_its_name_while_the_child_of_su_runs(
 ) -> None:
     needs_root("su")
     command = ["su", "nobody", "-s", "/bin/sh", "-c", "trap '' TERM; echo $$; exec sleep 1.5"]
-    with start(["lock", "job", "--connect", group.endpoints, "--lease-time", "4", "--grace", "0.1", "--", *command], tmp_path) as lock:
+    with start(
+        ["lock", "job", "--connect", group.endpoints, "--lease-time", "4", "--grace", "0.1", "--", *command], tmp_path
+    ) as lock:
         assert lock.stdout is not None
         child = int(lock.stdout.readline())
         lock.send_signal(number)
@@ -162,12 +168,18 @@ def test_node_in_a_container_and_client_on_the_host_do_not_meet(tmp_path: Path) 
         pytest.skip("this system allows no namespaces")
     address = f"127.0.0.1:{free_ports(1)[0]}"
     program = "import sys, tenure; coordinator = tenure.join(sys.argv[1], single=True, ephemeral=True); print(flush=True); input()"
-    with subprocess.Popen([*CONTAINER, sys.executable, "-c", program, address], env=environ(), stdin=-1, stdout=-1) as node:
+    with subprocess.Popen(
+        [*CONTAINER, sys.executable, "-c", program, address], env=environ(), stdin=-1, stdout=-1
+    ) as node:
         assert node.stdout is not None
         node.stdout.readline()
         with tenure.connect(address) as client:
             place = f"@tenure-{client.status().cluster_id}"
-            eventually(lambda: len({word for word in Path("/proc/net/unix").read_text().split() if word.startswith(place)}) == 2)
+            eventually(
+                lambda: (
+                    len({word for word in Path("/proc/net/unix").read_text().split() if word.startswith(place)}) == 2
+                )
+            )
         node.communicate(b"\n")
 
 

@@ -184,9 +184,16 @@ def test_the_command_line_adds_removes_and_transfers(tmp_path: Path) -> None:
             group.nodes[0].stop()
             offline = ["recover", "--listen", first, "--single", "--data-dir", str(group.nodes[0].data_dir), "--json"]
             done = subprocess.run(
-                [sys.executable, "-m", "cluster", *offline], capture_output=True, text=True, timeout=90, cwd=ROOT, check=False
+                [sys.executable, "-m", "cluster", *offline],
+                capture_output=True,
+                text=True,
+                timeout=90,
+                cwd=ROOT,
+                check=False,
             )
-            assert (done.returncode, done.stderr) == (0, ""), "entries that name the members are no commands of the table"
+            assert (done.returncode, done.stderr) == (0, ""), (
+                "entries that name the members are no commands of the table"
+            )
         finally:
             newcomer.kill()
 

@@ -46,17 +46,26 @@ def test_every_node_serves_its_metrics_and_one_leads(group: MeteredGroup) -> Non
     assert all(first["member_connected", node.address] == 1 for node in group.nodes)
     assert {key[0] for key in first} >= {"journal_bytes", "raft_term", "waiters", "pauses_total", "member_lag_entries"}
     assert not any("secret" in label for samples in found.values() for _, label in samples)
-    eventually(lambda: ("disk_free_bytes", "") in group.scrape()[str(leader)], 20.0, "the disk is measured at the first scrape")
+    eventually(
+        lambda: ("disk_free_bytes", "") in group.scrape()[str(leader)], 20.0, "the disk is measured at the first scrape"
+    )
 
 
 def test_who_leads_since_when_who_before_and_why(group: MeteredGroup) -> None:
     def holders() -> dict[str, float]:
         found = group.scrape().values()
-        return {label.removeprefix("nightly-report"): at for each in found for (metric, label), at in each.items() if "holder" in metric}
+        return {
+            label.removeprefix("nightly-report"): at
+            for each in found
+            for (metric, label), at in each.items()
+            if "holder" in metric
+        }
 
     now = pytest.approx(time.time(), abs=60)
     with tenure.connect(group.endpoints, role="admin") as coordinator:
-        tenure.LeaderElector(coordinator, tenure.ElectionOptions(node_id='"web-1" ')).run_if_leader("nightly-report", lambda: None)
+        tenure.LeaderElector(coordinator, tenure.ElectionOptions(node_id='"web-1" ')).run_if_leader(
+            "nightly-report", lambda: None
+        )
         lease = coordinator.acquire("nightly-report", node_id=" web-2 ")
         assert lease is not None
         assert holders() == {"0 web-2 ": now, '"web-1" completed': now}
@@ -66,14 +75,19 @@ def test_who_leads_since_when_who_before_and_why(group: MeteredGroup) -> None:
         # Another end is hidden behind more events than a scrape reads. The one before must not be shown in its place.
         tenure.LeaderElector(coordinator).run_if_leader("nightly-report", lambda: None)
         for number in range(5):
-            assert coordinator.acquire_all([f"noise-{number}-{each}" for each in range(64)], metadata={"filler": "x" * 4000})
+            assert coordinator.acquire_all(
+                [f"noise-{number}-{each}" for each in range(64)], metadata={"filler": "x" * 4000}
+            )
         assert holders() == {}
 
 
 def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: MeteredGroup, tmp_path: Path) -> None:
     assert (group.leading("poll"), group.leading("nightly-report")) == (0, 0)
     command = [sys.executable, "-c", WORKER, group.endpoints]
-    workers = [subprocess.Popen(command, cwd=tmp_path, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE) for _ in range(2)]
+    workers = [
+        subprocess.Popen(command, cwd=tmp_path, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        for _ in range(2)
+    ]
     try:
         for worker in workers:
             assert worker.stdout is not None
@@ -94,7 +108,9 @@ def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: M
 
 def test_an_embedded_node_serves_its_metrics_until_it_is_closed(tmp_path: Path) -> None:
     (port, metrics) = free_ports(2)
-    with tenure.join(f"127.0.0.1:{port}", single=True, data_dir=str(tmp_path / "data"), metrics=f"127.0.0.1:{metrics}") as coordinator:
+    with tenure.join(
+        f"127.0.0.1:{port}", single=True, data_dir=str(tmp_path / "data"), metrics=f"127.0.0.1:{metrics}"
+    ) as coordinator:
         lease = coordinator.acquire("job")
         assert lease is not None
         found = scrape(f"127.0.0.1:{metrics}")

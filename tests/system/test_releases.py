@@ -43,11 +43,17 @@ def test_older_protocol_is_refused_with_advice_on_both_sides(role: str, tmp_path
 def build_next_release(directory: Path) -> dict[str, str]:
     """Build this source with one more format level. Returns the environment of its processes."""
     for folder in ("cluster", "ext", "src"):
-        shutil.copytree(ROOT / folder, directory / folder, symlinks=True, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+        shutil.copytree(
+            ROOT / folder, directory / folder, symlinks=True, ignore=shutil.ignore_patterns("*.so", "__pycache__")
+        )
     for file in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, directory)
     limits = directory / "cluster/protocol/limits.py"
-    limits.write_text(limits.read_text().replace(f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"))
+    limits.write_text(
+        limits.read_text().replace(
+            f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"
+        )
+    )
     return build(directory)
 
 
@@ -59,7 +65,9 @@ def build(directory: Path) -> dict[str, str]:
 
 def wait_until_it_votes(coordinator: tenure.Coordinator, node: NodeProcess) -> None:
     def has_caught_up() -> bool:
-        return any(each.node_id == node.address and each.connected and each.voter for each in coordinator.members.list())
+        return any(
+            each.node_id == node.address and each.connected and each.voter for each in coordinator.members.list()
+        )
 
     eventually(has_caught_up, WITHIN_S, f"{node.address} is back")
 
@@ -149,12 +157,18 @@ class Clients(ExitStack):
         self.callback(process.kill)
 
     def said(self, label: str, kind: str) -> list[list[str]]:
-        return [line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)]
+        return [
+            line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)
+        ]
 
     def go_on(self) -> None:
         """Wait until each has made a hundred more runs."""
         goals = {label: len(self.said(label, "run")) + 100 for label in self.processes}
-        eventually(lambda: all(len(self.said(label, "run")) >= goal for label, goal in goals.items()), 120.0, "all clients go on")
+        eventually(
+            lambda: all(len(self.said(label, "run")) >= goal for label, goal in goals.items()),
+            120.0,
+            "all clients go on",
+        )
 
     def end(self) -> None:
         for process in self.processes.values():
@@ -170,7 +184,11 @@ def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> N
     modules = [node.module for node in group.nodes]
     for node in group.nodes:
         node.module, node.environ = "tenure", old
-    with group, Clients(tmp_path, group.endpoints) as clients, tenure.connect(group.endpoints, role="admin", timeout=60) as coordinator:
+    with (
+        group,
+        Clients(tmp_path, group.endpoints) as clients,
+        tenure.connect(group.endpoints, role="admin", timeout=60) as coordinator,
+    ):
         for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
             clients.add(label, environ)
         clients.go_on()

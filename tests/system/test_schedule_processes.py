@@ -17,7 +17,9 @@ from tests.support_cluster import NodeGroup
 
 @pytest.mark.timeout(120)
 @pytest.mark.shows("E15")
-def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_requests(tenure_group: NodeGroup, tmp_path: Path) -> None:
+def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_requests(
+    tenure_group: NodeGroup, tmp_path: Path
+) -> None:
     tenure_group.start()
     command = [sys.executable, "-m", "tests.system.program_schedule", tenure_group.endpoints, str(tmp_path)]
     running: list[subprocess.Popen[bytes]] = []

@@ -305,7 +305,9 @@ def test_pause_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.Mo
     assert tried[6] - tried[0] > 0.6
 
 
-def test_who_finds_no_space_for_its_note_takes_its_seat_all_the_same(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_finds_no_space_for_its_note_takes_its_seat_all_the_same(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The socket's directory may be full, /tmp for instance, while the data directory's disk is not."""
     write = os.pwrite
 
@@ -336,7 +338,9 @@ def test_who_is_interrupted_while_its_node_begins_leaves_nothing_that_is_locked(
     place = [site.listen] if way == "join" else [site.socket, site.listen]
 
     def begin() -> tenure.Coordinator:
-        coordinator: tenure.Coordinator = getattr(tenure if way == "join" else tenure.cluster, way)(*place, single=True, data_dir=data)
+        coordinator: tenure.Coordinator = getattr(tenure if way == "join" else tenure.cluster, way)(
+            *place, single=True, data_dir=data
+        )
         return coordinator
 
     def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:

@@ -31,7 +31,9 @@ def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
 
 def take_a_seat(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
     data = str(directory / listen)
-    return tenure.cluster.join_or_connect(directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more)
+    return tenure.cluster.join_or_connect(
+        directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more
+    )
 
 
 def why_not(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
@@ -45,7 +47,9 @@ def why_not(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.C
 
 
 @pytest.mark.parametrize("begin", [join, take_a_seat])
-def test_of_a_disk_that_is_full_whoever_begins_is_told(begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_of_a_disk_that_is_full_whoever_begins_is_told(
+    begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     save = Meta.save
 
     def full(meta: Meta, **changed: Any) -> None:
@@ -65,7 +69,11 @@ def test_of_a_disk_that_is_full_whoever_begins_is_told(begin: Begin, tmp_path: P
 @pytest.mark.parametrize("begin", [join, take_a_seat])
 def test_a_member_that_was_removed_is_told_when_it_begins_again(begin: Begin, tmp_path: Path) -> None:
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
-    with join(tmp_path, first, single=True), connect(first, timeout=READY_S, role="admin") as operator, ThreadPoolExecutor(1) as other:
+    with (
+        join(tmp_path, first, single=True),
+        connect(first, timeout=READY_S, role="admin") as operator,
+        ThreadPoolExecutor(1) as other,
+    ):
         newcomer = other.submit(begin, tmp_path, second, peers=[first])
         operator.members.add(second)
         with newcomer.result(READY_S) as member:

@@ -20,7 +20,9 @@ from tests.support_cluster import NodeGroup
     [
         pytest.param(6, 2, 0.0, ["spread"], id="spread"),
         pytest.param(20, 24, 5.0, [], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes"),
-        pytest.param(20, 24, 5.0, ["spread"], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes-spread"),
+        pytest.param(
+            20, 24, 5.0, ["spread"], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes-spread"
+        ),
     ],
 )
 def test_each_tenant_is_served_again_after_a_kill(
@@ -39,7 +41,14 @@ def test_each_tenant_is_served_again_after_a_kill(
         (tmp_path / "next").replace(tmp_path / "wanted")
 
     def start() -> None:
-        command = [sys.executable, "-m", "tests.system.program_supervisor", tenure_group.endpoints, str(tmp_path), *spread]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.system.program_supervisor",
+            tenure_group.endpoints,
+            str(tmp_path),
+            *spread,
+        ]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, env=environ())
         running[process.pid] = process
 
@@ -51,7 +60,9 @@ def test_each_tenant_is_served_again_after_a_kill(
         seen = {name: len(served(name)) for name in names}
         until = time.monotonic() + within_s
         for name in names:
-            eventually(lambda name=name: len(served(name)) > seen[name] + 1, until - time.monotonic(), f"{name} is served")  # type: ignore[misc]
+            eventually(
+                lambda name=name: len(served(name)) > seen[name] + 1, until - time.monotonic(), f"{name} is served"
+            )  # type: ignore[misc]
 
     want()
     observer = tenure.connect(tenure_group.endpoints)
@@ -71,7 +82,9 @@ def test_each_tenant_is_served_again_after_a_kill(
             names.append(f"tenant-{tenants + turn}")
             want()
             all_served_again(20.0)
-            eventually(lambda gone=gone: observer.state(f"supervisor/{gone}").status == "free", 20.0, f"{gone} is released")  # type: ignore[misc]
+            eventually(
+                lambda gone=gone: observer.state(f"supervisor/{gone}").status == "free", 20.0, f"{gone} is released"
+            )  # type: ignore[misc]
             runs = len(served(gone))
             eventually(lambda at=killed_at + pause_s: time.monotonic() >= at, pause_s + 10.0, "the next kill is due")  # type: ignore[misc]
             assert len(served(gone)) <= runs + 1, f"{gone} is no longer wanted"

@@ -71,7 +71,11 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 @pytest.mark.shows("J8")
 def test_opening_a_coordinator_installs_no_signal_handler(group: NodeGroup) -> None:
     before = {number: signal.getsignal(number) for number in signal.Signals}
-    with tenure.connect(group.endpoints) as connected, tenure.local(), asyncio.run(tenure.aio.connect(group.endpoints)).blocking:
+    with (
+        tenure.connect(group.endpoints) as connected,
+        tenure.local(),
+        asyncio.run(tenure.aio.connect(group.endpoints)).blocking,
+    ):
         assert tenure.LeaderElector(connected).run_if_leader("handlers", lambda: 1) == 1
         assert {number: signal.getsignal(number) for number in signal.Signals} == before
 
@@ -86,9 +90,14 @@ def test_term_ends_a_program_that_waits_in_a_database_driver(group: NodeGroup, p
             cursor.execute("SELECT pg_sleep(25)")
         """
     psycopg2 = pytest.importorskip("psycopg2")
-    with started(program, arguments=(group.endpoints, postgres)) as process, contextlib.closing(psycopg2.connect(postgres)) as watcher:
+    with (
+        started(program, arguments=(group.endpoints, postgres)) as process,
+        contextlib.closing(psycopg2.connect(postgres)) as watcher,
+    ):
         watcher.autocommit, cursor = True, watcher.cursor()
-        eventually(lambda: cursor.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'") or cursor.fetchall())
+        eventually(
+            lambda: cursor.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'") or cursor.fetchall()
+        )
         process.terminate()
         assert process.wait(5) == -signal.SIGTERM
 
@@ -146,7 +155,10 @@ def test_serve_refuses_what_is_closed() -> None:
             thing.close()
             with pytest.raises(tenure.UsageError, match="is closed"):
                 tenure.serve(thing)
-        without_coordinator = tenure.job(coordinator, "d")(print), tenure.leader_scheduled(elector, "e", every=3600)(print)
+        without_coordinator = (
+            tenure.job(coordinator, "d")(print),
+            tenure.leader_scheduled(elector, "e", every=3600)(print),
+        )
     for thing in without_coordinator:
         with pytest.raises(tenure.UsageError, match="is closed"):
             tenure.serve(thing)
@@ -154,7 +166,11 @@ def test_serve_refuses_what_is_closed() -> None:
 
 def test_serve_refuses_what_it_cannot_run(tenure_local: tenure.Coordinator) -> None:
     latch = tenure.LeaderLatch(tenure_local)
-    refused = {"cannot run function": lambda: 1, "which name": latch, "aio.serve": (tenure.aio.LeaderLatch(tenure_local), "job")}
+    refused = {
+        "cannot run function": lambda: 1,
+        "which name": latch,
+        "aio.serve": (tenure.aio.LeaderLatch(tenure_local), "job"),
+    }
     for message, thing in refused.items():
         with pytest.raises(tenure.UsageError, match=message):
             tenure.serve((latch, "job"), thing)

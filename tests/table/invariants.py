@@ -268,7 +268,9 @@ class Witness:
         assert not self.ended & set(after.leases), "I5: an ended lease came back"
 
     def _check_what_stayed(self, after: State, happened: list[Any], asked: list[tuple[list[Any], list[Any]]]) -> None:
-        new_ids = {operation[3]: operation[4] for operation, answer in asked if operation[0] == Op.HAND_OVER and answer[0] == 0}
+        new_ids = {
+            operation[3]: operation[4] for operation, answer in asked if operation[0] == Op.HAND_OVER and answer[0] == 0
+        }
         marked = {event[3] for event in happened if event[0] in (MARKED, RELEASED)}
         for token, lease in after.leases.items():
             earlier = self.before.leases.get(token)

@@ -390,7 +390,9 @@ class Model(RecordRules, CandidateRules):
     def restore(self, data: bytes) -> None:
         """Load a snapshot of this model, without any check."""
         state, _ = decode(data)
-        (self.level, self.epoch, self.now, self.next_token, self.cluster_id, self.grants_from, self.longest_ms) = state[1:8]
+        (self.level, self.epoch, self.now, self.next_token, self.cluster_id, self.grants_from, self.longest_ms) = state[
+            1:8
+        ]
         self.sessions = {row[0]: Session(row[0], row[1], row[2], row[4], row[3]) for row in state[8]}
         self.leases = []
         for row in state[9]:

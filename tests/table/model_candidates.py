@@ -191,5 +191,6 @@ class CandidateRules(ABC):
 
     def restore_candidates(self, state: list[Any]) -> None:
         self.rosters = {
-            row[0]: Roster(row[1], row[2], row[3], [Candidate(c[0], c[1], c[2], c[3], c[8], *c[4:8]) for c in row[4]]) for row in state
+            row[0]: Roster(row[1], row[2], row[3], [Candidate(c[0], c[1], c[2], c[3], c[8], *c[4:8]) for c in row[4]])
+            for row in state
         }

@@ -51,7 +51,9 @@ def candidates(model: Model, name: bytes, now_ms: int) -> tuple[int, int, list[t
     standing = [c for c in roster.candidates if c.deadline > now] if roster else []
     if roster is None or not standing:
         return 0, 0, []
-    rows = [(c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures) for c in standing]
+    rows = [
+        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures) for c in standing
+    ]
     return roster.revision, roster.last_token, rows
 
 

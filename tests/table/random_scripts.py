@@ -150,7 +150,13 @@ class Author:
                 [[16], [16, name, b"", 100, b""], [18, name, b"x" * 256], [17, name, node, 99], [19, bytes(16), name]]
             )
         if kind < 6:
-            return [rng.choice([16, 16, 22]), name, node, rng.choice(TTLS_MS), rng.choice([b"", b"info", b"info", b"x" * 30])]
+            return [
+                rng.choice([16, 16, 22]),
+                name,
+                node,
+                rng.choice(TTLS_MS),
+                rng.choice([b"", b"info", b"info", b"x" * 30]),
+            ]
         if kind < 8:
             return [17, name, node, rng.choice(TTLS_MS)]
         if kind < 9:

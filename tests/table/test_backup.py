@@ -65,7 +65,11 @@ def test_a_holder_of_the_backup_can_do_nothing_with_its_lease(client: TableClien
     dead = client.one(acquire(b"dead", 3, min_ms=500))[1]
     client.one(release(b"dead", 3, dead))
     client.one([RESTORE, 0])
-    assert sorted((event[0], event[1]) for event in client.events) == [(FREED, b"dead"), (FREED, b"free"), (FREED, b"hung")]
+    assert sorted((event[0], event[1]) for event in client.events) == [
+        (FREED, b"dead"),
+        (FREED, b"free"),
+        (FREED, b"hung"),
+    ]
     assert client.state()[8:10] == [[], []]
     asked = (extend(b"free", 2, free), check(b"hung", 1, hung), release(b"free", 2, free), session_renew(session))
     assert client.all(*asked) == [[NOT_HELD], [NOT_HELD], [NOT_HELD], [SESSION_ENDED]]
@@ -109,7 +113,9 @@ def test_a_state_without_leases_waits_for_nobody(client: TableClient) -> None:
     assert client.one(acquire(b"job", 1))[0] == OK
 
 
-@pytest.mark.parametrize(("lease_ms", "waits_ms"), [(0, 1_000), (999, 1_000), (1_001, 1_001), (LEASE_MAX_MS, LEASE_MAX_MS)])
+@pytest.mark.parametrize(
+    ("lease_ms", "waits_ms"), [(0, 1_000), (999, 1_000), (1_001, 1_001), (LEASE_MAX_MS, LEASE_MAX_MS)]
+)
 def test_an_operator_can_name_a_longer_lease_time(client: TableClient, lease_ms: int, waits_ms: int) -> None:
     client.one(acquire(b"job", 1, lease_ms=1_000))
     assert restored(client, lease_ms) == [OK, waits_ms]

@@ -53,7 +53,9 @@ pytestmark = pytest.mark.fast
     ],
 )
 @pytest.mark.shows("I7")
-def test_a_header_that_cannot_be_read_counts_no_operations_and_changes_nothing(client: TableClient, data: bytes) -> None:
+def test_a_header_that_cannot_be_read_counts_no_operations_and_changes_nothing(
+    client: TableClient, data: bytes
+) -> None:
     client.one(acquire(b"job", 1))
     before = client.state()
     assert client.send(data) == []
@@ -240,7 +242,13 @@ def test_at_the_end_of_time_sums_do_not_overflow(client: TableClient) -> None:
     longest = LEASE_MAX_MS
     _, session, remaining = client.one(session_open(longest))
     assert remaining == longest
-    assert client.one(acquire(b"job", 1, lease_ms=longest, min_ms=longest, session=session)) == [OK, 2, 0, longest, False]
+    assert client.one(acquire(b"job", 1, lease_ms=longest, min_ms=longest, session=session)) == [
+        OK,
+        2,
+        0,
+        longest,
+        False,
+    ]
     assert client.one(extend(b"job", 1, 2, lease_ms=longest)) == [OK, longest]
     assert client.one(release(b"job", 1, 2)) == [OK]
     assert client.one(acquire(b"job", 2))[2] == longest

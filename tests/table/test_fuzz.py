@@ -119,9 +119,7 @@ def test_any_bytes_are_answered(data: bytes) -> None:
 @given(st.lists(st.binary(max_size=60), max_size=8), st.integers(-(2**63), 2**63 - 1))
 @settings(max_examples=300, derandomize=True, database=None, deadline=None)
 @pytest.mark.shows("I7")
-def test_any_bytes_in_place_of_operations_are_answered_as_the_model_does(
-    operations: list[bytes], stamp: int
-) -> None:
+def test_any_bytes_in_place_of_operations_are_answered_as_the_model_does(operations: list[bytes], stamp: int) -> None:
     stage = Stage([LeaseTable(), Model()])
     stage.play(batch([EPOCH], 0, 1))
     stage.play(batch(operations, stamp, 1))

@@ -104,7 +104,9 @@ def test_a_held_name_is_found_at_every_step_of_a_growth() -> None:
         for i in range(130):
             name = NAME % i
             gone = [held_name for held_name in held if rng.random() < 0.01]
-            answers = decode_all(table.apply(batch([acquire(name, 1), *(release(n, 1, held.pop(n)) for n in gone)], 0, 1))[0])
+            answers = decode_all(
+                table.apply(batch([acquire(name, 1), *(release(n, 1, held.pop(n)) for n in gone)], 0, 1))[0]
+            )
             held[name] = answers[0][1]
             assert all(table.rows(held_name, 0) for held_name in held), f"seed {seed}, name {i}"
 

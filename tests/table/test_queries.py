@@ -116,7 +116,9 @@ def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) 
         if (turn := next(turns, None)) is not None:
             gone = rng.sample(sorted(held), len(held) // 3)
             names = [b"goes-%d-%d" % (turn, i) for i in range(rng.randint(1, 600))]
-            answers = client.all(*[release(name, 1, held.pop(name)) for name in gone], *[acquire(name, 1) for name in names])
+            answers = client.all(
+                *[release(name, 1, held.pop(name)) for name in gone], *[acquire(name, 1) for name in names]
+            )
             held.update((name, answer[1]) for name, answer in zip(names, answers[len(gone) :], strict=True))
 
     found = places(pages(table, b"", rng.choice([1, 7, 40]), change))
@@ -128,7 +130,13 @@ def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) 
 def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -> None:
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
-    table.apply(batch([acquire(name, 1, lease_ms=600_000) for name in [*(b"other-%d" % i for i in range(20_000)), b"wanted"]], 0, 1))
+    table.apply(
+        batch(
+            [acquire(name, 1, lease_ms=600_000) for name in [*(b"other-%d" % i for i in range(20_000)), b"wanted"]],
+            0,
+            1,
+        )
+    )
     for now_ms, steps in [(0, 80), (59_999, 1), (119_999, 80)]:
         table.apply(batch([TICK], now_ms, 1))
         found = list(pages(table, b"wanted", 1_000))
@@ -138,7 +146,9 @@ def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -
 def test_a_page_passes_a_limited_number_of_expired_leases() -> None:
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
-    table.apply(batch([*(acquire(b"over-%05d" % i, 1, lease_ms=100) for i in range(15_000)), acquire(b"wanted", 1)], 0, 1))
+    table.apply(
+        batch([*(acquire(b"over-%05d" % i, 1, lease_ms=100) for i in range(15_000)), acquire(b"wanted", 1)], 0, 1)
+    )
     assert places(pages(table, b"", 1_000, now_ms=100)) == [(b"wanted", 0)]
     assert table.scan(b"", b"", 0, 1_000, 100) == ([], (b"over-09999", 0))
 
@@ -212,7 +222,9 @@ def test_listing_of_records_costs_its_rows_once_they_are_sorted() -> None:
         raise AssertionError
 
     assert listing() == ([b"open/b", b"open/c"], 80)
-    client.all([14, ident(30_000), b"open/a", b"", b"", 0, None, None], [15, ident(30_001), b"open/b", b"", 0, None, None])
+    client.all(
+        [14, ident(30_000), b"open/a", b"", b"", 0, None, None], [15, ident(30_001), b"open/b", b"", 0, None, None]
+    )
     assert listing() == ([b"open/a", b"open/c"], 1)
     # The order is dropped when most of its leaves are nearly empty.
     client.all(*[[15, ident(40_000 + i), key, b"", 0, None, None] for i, key in enumerate(sorted(others)) if i % 100])
@@ -309,7 +321,9 @@ def test_the_leases_of_a_client_are_found_among_many(table: LeaseTable, client: 
         page, after = table.leases_of_client(ident(0), after)
         found, calls = found + page, calls + 1
     assert calls == 3
-    assert sorted(found) == sorted((name, ident(0), number + 1) for number, name in enumerate(names) if number and number % 5 == 0)
+    assert sorted(found) == sorted(
+        (name, ident(0), number + 1) for number, name in enumerate(names) if number and number % 5 == 0
+    )
     assert table.leases_of_client(b"another client's", b"")[0] == []
 
 

@@ -145,7 +145,9 @@ def test_a_lease_leaves_an_ended_session_that_was_not_swept_yet(make: Callable[.
     client = TableClient(make(sweep_max=1), sweep_max=1)
     session = open_session(client)
     client.all(*[acquire(b"n%d" % i, 1, lease_ms=100, session=session) for i in range(4)])
-    client.all(acquire(b"long", 1, lease_ms=9_000, session=session), acquire(b"more", 1, lease_ms=9_000, session=session))
+    client.all(
+        acquire(b"long", 1, lease_ms=9_000, session=session), acquire(b"more", 1, lease_ms=9_000, session=session)
+    )
     client.pass_time(1_000)
     assert client.one(release(b"long", 1, 6)) == [OK]
     assert client.kinds() == [EXPIRED, RELEASED]

@@ -356,7 +356,9 @@ def test_a_raft_group_ignores_the_options_of_the_service_that_it_is_tested_in(
         assert coordinator.status().has_quorum
 
 
-def test_leases_are_handed_over_records_watched_and_schedules_steered_while_time_stands_still(tenure_fake: FakeCoordinator) -> None:
+def test_leases_are_handed_over_records_watched_and_schedules_steered_while_time_stands_still(
+    tenure_fake: FakeCoordinator,
+) -> None:
     lease = tenure_fake.acquire("job", lease_time=60, auto_extend=True)
     assert lease is not None
     resumed = tenure_fake.resume(lease.export())

@@ -50,7 +50,11 @@ def _says_nothing(value: object) -> bool:
 def _shape(value: Any, names: Mapping[str, Any]) -> Any:
     if isinstance(value, list):
         return [_shape(each, names) for each in value if not _says_nothing(each)]
-    if isinstance(value, ast.Attribute) and isinstance(value.value, ast.Name) and isinstance(names.get(value.value.id), ModuleType):
+    if (
+        isinstance(value, ast.Attribute)
+        and isinstance(value.value, ast.Name)
+        and isinstance(names.get(value.value.id), ModuleType)
+    ):
         return _shape(ast.Name(value.attr), names)
     if isinstance(value, ast.JoinedStr):
         # Versions of Python differ in the empty pieces.
@@ -67,5 +71,10 @@ def fingerprint(source: str, names: Mapping[str, Any]) -> str:
 
 
 def fingerprints() -> dict[str, str]:
-    listed = [each for twin in (node.COMPILED, server.COMPILED) for functions in twin.functions.values() for each in functions.values()]
+    listed = [
+        each
+        for twin in (node.COMPILED, server.COMPILED)
+        for functions in twin.functions.values()
+        for each in functions.values()
+    ]
     return {each.__qualname__: fingerprint(inspect.getsource(each), each.__globals__) for each in (*listed, *HELPERS)}

@@ -50,7 +50,12 @@ def test_function_with_a_twin_is_unchanged() -> None:
 
 def test_fingerprint_depends_only_on_what_a_function_does() -> None:
     plain = fingerprint("def f(a):\n    return loads(a) > 0", {})
-    assert fingerprint('def f(a: str) -> bool:\n    """Text."""\n    import re\n    return json.loads(a) > 0  # text', globals()) == plain
+    assert (
+        fingerprint(
+            'def f(a: str) -> bool:\n    """Text."""\n    import re\n    return json.loads(a) > 0  # text', globals()
+        )
+        == plain
+    )
     assert fingerprint("def f(a):\n    return loads(a) >= 0", {}) != plain
     assert fingerprint("def f(a):\n    return loads(a) > None", {}) != plain
 
@@ -61,7 +66,9 @@ def test_python_class_sets_every_field_of_its_compiled_base(name: str) -> None:
     owner = python_class(BASES[name])
     fields = {field for field in vars(BASES[name]) if not field.startswith("__")}
     assert fields
-    assert not fields - defined_in(owner), f"{owner.__name__} no longer sets these: rename them in {name} and in the twin"
+    assert not fields - defined_in(owner), (
+        f"{owner.__name__} no longer sets these: rename them in {name} and in the twin"
+    )
 
 
 @pytest.mark.parametrize("file", [name for name in files("ext", suffixes=(".pxi",)) if "/_fast_" in name])
@@ -73,5 +80,7 @@ def test_every_attribute_that_a_twin_looks_up_exists(file: str) -> None:
     looked_up = {(owners[name], attribute) for name, attribute in used if name in owners}
     looked_up |= {(RaftNode, part) for part in re.findall(r'parts\["(\w+)"\]', source)}
     assert looked_up
-    missing = sorted(f"{owner.__name__}.{attribute}" for owner, attribute in looked_up if attribute not in defined_in(owner))
+    missing = sorted(
+        f"{owner.__name__}.{attribute}" for owner, attribute in looked_up if attribute not in defined_in(owner)
+    )
     assert not missing, f"rename them in {file}, too"

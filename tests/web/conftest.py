@@ -18,7 +18,14 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium")
     profile = tmp_path_factory.mktemp("profile")
-    flags = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--hide-scrollbars"]
+    flags = [
+        "--headless",
+        "--disable-gpu",
+        "--disable-quic",
+        "--no-first-run",
+        "--disable-background-networking",
+        "--hide-scrollbars",
+    ]
     flags += ["--disable-component-update", "--disable-sync", f"--user-data-dir={profile}"]
     if os.geteuid() == 0:
         flags.append("--no-sandbox")
@@ -37,4 +44,6 @@ def browser(driver: Any) -> Iterator[Browser]:
     opened.screen()
     yield opened
     driver.get("about:blank")
-    assert not [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE" and entry["source"] != "network"]
+    assert not [
+        entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE" and entry["source"] != "network"
+    ]

@@ -31,7 +31,12 @@ class Browser:
         self.driver = driver
 
     def screen(self, width: int = 1280, height: int = 800, *, dark: bool = False) -> None:
-        size = {"width": width, "height": height, "deviceScaleFactor": 1.5 if os.environ.get("SCREENSHOTS") else 1, "mobile": False}
+        size = {
+            "width": width,
+            "height": height,
+            "deviceScaleFactor": 1.5 if os.environ.get("SCREENSHOTS") else 1,
+            "mobile": False,
+        }
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
@@ -50,7 +55,9 @@ class Browser:
         try:
             eventually(lambda: all(text in self.text(where) for text in texts), WITHIN_S)
         except AssertionError:
-            raise AssertionError(f"{texts} not in {self.text(where)!r}; the page says {self.text('#outage')!r}") from None
+            raise AssertionError(
+                f"{texts} not in {self.text(where)!r}; the page says {self.text('#outage')!r}"
+            ) from None
 
     def press(self, label: str, near: str = "") -> None:
         """Press a button or follow a link, in the row that has the text ``near``."""

@@ -25,7 +25,9 @@ BANK = "502 Bad Gateway from https://shop:hunter2@rates.example/v2/daily"
 DAY_S = 86_400
 
 
-def past(coordinator: tenure.Coordinator, about: About, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()) -> None:
+def past(
+    coordinator: tenure.Coordinator, about: About, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
+) -> None:
     """Register ``about`` with some runs. ``failed`` counts from the newest, which is 0."""
     dice, log, newest = random.Random(about.name), RunLog(), int(time.time()) // apart_s * apart_s
     # No process runs these, and none may become overdue during a test.
@@ -34,7 +36,11 @@ def past(coordinator: tenure.Coordinator, about: About, apart_s: int, takes_s: f
         began, took, node = newest - back * apart_s, takes_s * dice.uniform(0.6, 1.4), dice.choice(NODES)
         log = log.begin(began * 1000, began * 1000, began * 1000, node, 1)
         error = ConnectionError(BANK) if back in failed else None
-        log = log.end(round((began + took) * 1000), "failed" if error else "sent" if about.kind == "celery" else "completed", error)
+        log = log.end(
+            round((began + took) * 1000),
+            "failed" if error else "sent" if about.kind == "celery" else "completed",
+            error,
+        )
         if about.kind == "job":
             ledger, id = Ledger(coordinator, about.name), run_id(began * 1000)
             marker = Marker(id, id, began + took, 1, due_ms=began * 1000, began=began, node_id=node, items=120)

@@ -51,7 +51,9 @@ def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> N
     assert [(row["name"], row["node_id"]) for row in found["leases"]] == [("web/looked-at", "web-1")]
     order = {"name": "web/looked-at", "token": lease.token, "force": True}
     assert httpx.post(f"{url}/api/revoke", json=order, headers=ACTS, auth=VIEWER).status_code == 401
-    assert httpx.post(f"{url}/api/revoke", json=order, auth=ADMIN).status_code == 403, "as another site would make a browser do"
+    assert httpx.post(f"{url}/api/revoke", json=order, auth=ADMIN).status_code == 403, (
+        "as another site would make a browser do"
+    )
     lease.check()
     lease.release()
 
@@ -63,14 +65,22 @@ def test_other_sites_are_refused_although_the_host_application_allows_cors(url: 
         headers = {**ACTS, "Sec-Fetch-Site": site, "Sec-Fetch-Mode": "cors"}
         assert httpx.post(f"{url}/api/revoke", json=order, headers=headers, auth=ADMIN).status_code == status
         assert httpx.get(f"{url}/api/jobs", headers=headers, auth=ADMIN).status_code == status
-    assert httpx.get(url, headers={"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}, auth=VIEWER).status_code == 200
+    assert (
+        httpx.get(url, headers={"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}, auth=VIEWER).status_code
+        == 200
+    )
 
 
 def test_an_admin_revokes_on_local() -> None:
     with tenure.connect("local", role="admin") as coordinator, serving(coordinator) as url:
         lease = coordinator.acquire("web/local")
         assert lease is not None
-        answer = httpx.post(f"{url}/api/revoke", json={"name": lease.name, "token": lease.token, "force": True}, headers=ACTS, auth=ADMIN)
+        answer = httpx.post(
+            f"{url}/api/revoke",
+            json={"name": lease.name, "token": lease.token, "force": True},
+            headers=ACTS,
+            auth=ADMIN,
+        )
         assert answer.json().get("revoked") == 1, answer.text
 
 
@@ -179,15 +189,32 @@ def test_an_outage_is_an_answer() -> None:
 
 
 def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenure.Coordinator) -> None:
-    job = tenure.job(admin, "web-mail", options=tenure.JobOptions(tries=1))(lambda run: run.step("send", lambda key: 1 / 0))
+    job = tenure.job(admin, "web-mail", options=tenure.JobOptions(tries=1))(
+        lambda run: run.step("send", lambda key: 1 / 0)
+    )
     job.run("a")
 
     def troubles() -> list[Any]:
-        return [each for each in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["troubles"] if each["job"]["name"] == "web-mail"]
+        return [
+            each
+            for each in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["troubles"]
+            if each["job"]["name"] == "web-mail"
+        ]
 
     eventually(troubles, 20)
     assert 'tenure_job_trouble{name="web-mail",kind="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
-    answer = {"verb": "resolve", "name": "web-mail", "id": "a", "done": True, "token": troubles()[0]["run"]["steps"][0]["token"]}
-    for auth, changes, status in ((VIEWER, {}, 401), (ADMIN, {"token": 1}, 400), (ADMIN, {"verb": "names"}, 400), (ADMIN, {}, 200)):
+    answer = {
+        "verb": "resolve",
+        "name": "web-mail",
+        "id": "a",
+        "done": True,
+        "token": troubles()[0]["run"]["steps"][0]["token"],
+    }
+    for auth, changes, status in (
+        (VIEWER, {}, 401),
+        (ADMIN, {"token": 1}, 400),
+        (ADMIN, {"verb": "names"}, 400),
+        (ADMIN, {}, 200),
+    ):
         assert httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTS).status_code == status
     assert job.run("a").state == "done"

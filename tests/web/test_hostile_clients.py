@@ -69,7 +69,16 @@ def call(port: int, data: bytes) -> socket.socket:
 @contextmanager
 def page(group: NodeGroup, directory: Path) -> Iterator[tuple[int, subprocess.Popen[str]]]:
     (port,) = free_ports(1)
-    arguments = ["web", "--connect", group.endpoints, "--listen", f"127.0.0.1:{port}", "--insecure", "--admin-password", "a"]
+    arguments = [
+        "web",
+        "--connect",
+        group.endpoints,
+        "--listen",
+        f"127.0.0.1:{port}",
+        "--insecure",
+        "--admin-password",
+        "a",
+    ]
     with support_cli.start(arguments, directory) as process:
         try:
             eventually(lambda: answers(port, "/readyz"), WITHIN_S, "the page answers")
@@ -100,12 +109,16 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
                 (int(Op.ACQUIRE), bytes([number]) * 16, b"job", 60_000, 10, 0, 0, node_id, metadata),
                 (int(Op.CANDIDATE_REGISTER), b"job", node_id, 60_000, info),
             ):
-                raft_of(coordinator).run(raft_of(coordinator).request(Operation("store", operation, nothing, changes=True), 5.0))
+                raft_of(coordinator).run(
+                    raft_of(coordinator).request(Operation("store", operation, nothing, changes=True), 5.0)
+                )
         for number, value in enumerate(RECORDS):
             coordinator.records.put(f"schedule:log-{number}", value)
             coordinator.records.put(f"schedule/control-{number}", value)
             for name in (f"log-{number}", f"control-{number}"):
-                coordinator.records.put(f"job/about/{name}", b'{"format":1,"name":"%s","kind":"schedule"}' % name.encode())
+                coordinator.records.put(
+                    f"job/about/{name}", b'{"format":1,"name":"%s","kind":"schedule"}' % name.encode()
+                )
             for kind in ("about", "open/real", "twice/real"):
                 coordinator.records.put(f"job/{kind}/{number}", value)
         for key in ("schedule:", "schedule:/", "schedule/"):

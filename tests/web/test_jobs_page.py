@@ -28,7 +28,10 @@ FITS = "return document.documentElement.scrollWidth <= innerWidth"
 @pytest.fixture(scope="module")
 def busy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of the shop's page. Tests only look at it."""
-    with shop(f"sqlite:///{tmp_path_factory.mktemp('shop')}/shop.db") as coordinator, serving(coordinator, "/ops/tenure") as url:
+    with (
+        shop(f"sqlite:///{tmp_path_factory.mktemp('shop')}/shop.db") as coordinator,
+        serving(coordinator, "/ops/tenure") as url,
+    ):
         yield f"{url}/"
 
 
@@ -45,7 +48,13 @@ def row(name: str) -> str:
 def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
     browser.sees("#verdict.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
-    browser.sees("#troubles", "exchange-rates", "The last 3 runs failed", "https://shop:***@rates.example", "Did step “send-mail”")
+    browser.sees(
+        "#troubles",
+        "exchange-rates",
+        "The last 3 runs failed",
+        "https://shop:***@rates.example",
+        "Did step “send-mail”",
+    )
     assert browser.text("#jobs tr").startswith("exchange-rates Every 15 minutes Failed")
     assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
     browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "74 of about 120 items", "web-2:")
@@ -69,7 +78,9 @@ def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> 
 def test_next_run_that_is_not_late_is_shown_as_due(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
     coordinator, url = own
     for name, jitter_ms in (("due", 3_600_000), ("late", None)):
-        without_loop(register(Store(coordinator), About(name, "celery", "freq: 5.00 seconds", jitter_ms=jitter_ms, owner="beat")))
+        without_loop(
+            register(Store(coordinator), About(name, "celery", "freq: 5.00 seconds", jitter_ms=jitter_ms, owner="beat"))
+        )
         coordinator.records.put(log_key(name), RunLog(next_ms=round((time.time() - 120) * 1000)).encode())
     browser.open(url, VIEWER)
     browser.sees(f"{row('late')} [data-label='Next run']", "min ago")
@@ -108,7 +119,9 @@ def test_run_opens_to_its_error_tries_and_steps(browser: Browser, busy: str) -> 
     assert browser.text("#news") == "", "Enter goes back"
 
 
-def test_admin_steers_after_questions_that_say_what_it_costs(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
+def test_admin_steers_after_questions_that_say_what_it_costs(
+    browser: Browser, own: tuple[tenure.Coordinator, str]
+) -> None:
     coordinator, url = own
     browser.open(url, ADMIN)
     browser.sees("main", "No jobs yet")
@@ -151,7 +164,9 @@ def test_admin_steers_after_questions_that_say_what_it_costs(browser: Browser, o
 def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(browser: Browser, tmp_path: Path) -> None:
     divisors = [1]
     with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator:
-        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.5)(lambda due: 1 / divisors[-1])
+        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.5)(
+            lambda due: 1 / divisors[-1]
+        )
         with schedule, serving(coordinator) as url:
             browser.open(url, VIEWER)
             browser.sees("#verdict.good", "Your job ran")

@@ -48,7 +48,9 @@ def test_who_leads_since_when_and_who_before(browser: Browser, url: str, admin: 
     assert all(lease and lease.release() for lease in leases)
 
 
-def test_an_admin_revokes_after_a_question_that_says_what_it_costs(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
+def test_an_admin_revokes_after_a_question_that_says_what_it_costs(
+    browser: Browser, url: str, admin: tenure.Coordinator
+) -> None:
     lease = admin.acquire("stuck", node_id="worker-7", lease_time=60)
     assert lease is not None
     browser.open(f"{url}/#/leases/stuck", ADMIN)
@@ -60,7 +62,9 @@ def test_an_admin_revokes_after_a_question_that_says_what_it_costs(browser: Brow
     lease.release()
 
 
-def test_a_confirmation_counts_for_the_holder_that_it_names(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
+def test_a_confirmation_counts_for_the_holder_that_it_names(
+    browser: Browser, url: str, admin: tenure.Coordinator
+) -> None:
     alice = admin.acquire("changes", node_id="alice")
     assert alice is not None
     browser.open(f"{url}/#/leases/changes", ADMIN)
@@ -89,7 +93,9 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
         first.verify()
 
 
-def test_the_keyboard_keeps_its_place_and_opens_a_free_name(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
+def test_the_keyboard_keeps_its_place_and_opens_a_free_name(
+    browser: Browser, url: str, admin: tenure.Coordinator
+) -> None:
     browser.open(f"{url}/#/leases", ADMIN)
     browser.sees("main", "Leases")
     browser.type("/")
@@ -100,7 +106,9 @@ def test_the_keyboard_keeps_its_place_and_opens_a_free_name(browser: Browser, ur
     browser.sees("#history", "Released web-9")
 
 
-def test_a_killed_raft_leader_shows(browser: Browser, url: str, admin: tenure.Coordinator, tenure_group: NodeGroup) -> None:
+def test_a_killed_raft_leader_shows(
+    browser: Browser, url: str, admin: tenure.Coordinator, tenure_group: NodeGroup
+) -> None:
     leader = admin.status().leader
     browser.screen(height=620)
     browser.open(f"{url}/#/store", ADMIN)
@@ -129,7 +137,13 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
             tenure.LeaderElector(admin).run_if_leader("busy", lambda: None)
 
     def report(number: int) -> None:
-        past(admin, timed(f"report-{number}", "schedule" if number % 4 else "job", 86_400), 86_400, 5, failed=(0,) * (number % 40 == 1))
+        past(
+            admin,
+            timed(f"report-{number}", "schedule" if number % 4 else "job", 86_400),
+            86_400,
+            5,
+            failed=(0,) * (number % 40 == 1),
+        )
 
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(report, range(1000)))

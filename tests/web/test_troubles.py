@@ -62,7 +62,9 @@ def test_run_is_failed_while_it_waits_after_an_error_and_remembers_its_tries(ten
 
 def test_loop_is_not_drawn_as_done_while_one_of_its_items_fails(tenure_fake: FakeCoordinator) -> None:
     options = tenure.JobOptions(tries=1)
-    job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], options=options)(lambda run, item: 1 / (item - 1))
+    job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], options=options)(
+        lambda run, item: 1 / (item - 1)
+    )
     assert job.run("a").state == "done"
     assert [(run["id"], run["state"]) for run in details(look(tenure_fake)[0], None)["recent"]] == [("a:1", "failed")]
     tenure_fake.jobs.cancel("job", "a:1")
@@ -73,7 +75,9 @@ def test_try_whose_process_died_is_remembered(tenure_fake: FakeCoordinator) -> N
     with JobDriver(tenure.job(tenure_fake, "job")(lambda run: None), Crash("end")) as driver:
         driver.run("a")
         driver.advance(60)
-    assert [each["error"] for each in look(tenure_fake)[0].recent[0].failures] == ["its process died, or lost the lease"]
+    assert [each["error"] for each in look(tenure_fake)[0].recent[0].failures] == [
+        "its process died, or lost the lease"
+    ]
 
 
 @pytest.mark.parametrize("kind", ["job", "schedule"])
@@ -127,7 +131,9 @@ def test_failing_job_of_apscheduler_is_failed(tenure_local: tenure.Coordinator) 
     scheduler.add_job(divmod, "interval", (1, 0), seconds=0.2, id="broken")
     scheduler.start()
     try:
-        eventually(lambda: [(job.status, job.times) for job in look(tenure_local)] == [("failed", "Every 0.2 seconds")], 30)
+        eventually(
+            lambda: [(job.status, job.times) for job in look(tenure_local)] == [("failed", "Every 0.2 seconds")], 30
+        )
     finally:
         scheduler.shutdown()
 
@@ -145,7 +151,9 @@ def test_schedule_runs_too_long_and_is_failed_when_its_process_is_gone(tenure_fa
     ("key", "value"),
     [("schedule:job", b"[]"), ("job/open/job/b", encode(RunRecord("b", "b", "soon", 1))), ("schedule/job", b"x")],  # type: ignore[arg-type]  # on purpose
 )
-def test_job_with_a_damaged_record_is_failed_and_hides_no_other(tenure_fake: FakeCoordinator, key: str, value: bytes) -> None:
+def test_job_with_a_damaged_record_is_failed_and_hides_no_other(
+    tenure_fake: FakeCoordinator, key: str, value: bytes
+) -> None:
     for name in ("job", "other"):
         tenure.job(tenure_fake, name)(lambda run: None).run("a")
     tenure_fake.records.put(key, value)
@@ -213,9 +221,21 @@ def test_times_in_words() -> None:
     def of(schedule: object) -> str:
         return words.times(About("job", "celery", str(schedule).strip("<>")))
 
-    assert [words.times(timed("job", "job", every)) for every in (1, 90, 7200)] == ["Every second", "Every 90 seconds", "Every 2 hours"]
+    assert [words.times(timed("job", "job", every)) for every in (1, 90, 7200)] == [
+        "Every second",
+        "Every 90 seconds",
+        "Every 2 hours",
+    ]
     assert words.times(timed("job", "job", cron="@monthly")) == "At 00:00 on the first day of every month (UTC)"
     assert of(celery.schedule(5400)) == "Every 90 minutes"
-    assert of(celery.crontab(30, 4, "mon")) == of(triggers.CronTrigger(day_of_week="mon", hour=4, minute=30)) == "At 04:30 on Monday"
-    for unlike_cron in (triggers.CronTrigger(day_of_week=1), triggers.CronTrigger(second=5), celery.crontab(0, 0, "mon", 1)):
+    assert (
+        of(celery.crontab(30, 4, "mon"))
+        == of(triggers.CronTrigger(day_of_week="mon", hour=4, minute=30))
+        == "At 04:30 on Monday"
+    )
+    for unlike_cron in (
+        triggers.CronTrigger(day_of_week=1),
+        triggers.CronTrigger(second=5),
+        celery.crontab(0, 0, "mon", 1),
+    ):
         assert of(unlike_cron) == str(unlike_cron).strip("<>")

@@ -19,7 +19,9 @@ from tenure.core.runtime.io_thread import IoThread
 _LENGTH_BYTES: Final = 4
 
 
-def ask_nodes(addresses: Iterable[str], *, secret: Secret = None, tls: Tls | None = None, timeout_s: float = 5.0) -> dict[str, Any]:
+def ask_nodes(
+    addresses: Iterable[str], *, secret: Secret = None, tls: Tls | None = None, timeout_s: float = 5.0
+) -> dict[str, Any]:
     """Return the answer to STATUS of each node that gives one within ``timeout_s``, by address.
 
     ``clock_ahead_s`` is added: how far the node's wall clock is ahead of this machine's.
@@ -34,7 +36,9 @@ def ask_nodes(addresses: Iterable[str], *, secret: Secret = None, tls: Tls | Non
     return {address: answer for address, answer in zip(wanted, answers, strict=True) if answer is not None}
 
 
-async def _ask_all(env: Env, connector: Connector, addresses: list[str], timeout_s: float) -> list[Mapping[str, Any] | None]:
+async def _ask_all(
+    env: Env, connector: Connector, addresses: list[str], timeout_s: float
+) -> list[Mapping[str, Any] | None]:
     return await asyncio.gather(*(_ask(env, connector, address, timeout_s) for address in addresses))
 
 

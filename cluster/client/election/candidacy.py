@@ -26,7 +26,13 @@ class KeepCandidateRequest(VerbRequest):
     _candidacy: Candidacy | None = None
 
     def __init__(
-        self, dispatcher: Dispatcher, registrations: Registrations, name: bytes, encoded: EncodedCandidate, ttl_ms: int, timeout_s: float
+        self,
+        dispatcher: Dispatcher,
+        registrations: Registrations,
+        name: bytes,
+        encoded: EncodedCandidate,
+        ttl_ms: int,
+        timeout_s: float,
     ) -> None:
         super().__init__(dispatcher, register(name, encoded, ttl_ms), timeout_s)
         self._registrations = registrations
@@ -61,4 +67,6 @@ def register(name: bytes, encoded: EncodedCandidate, ttl_ms: int, *, only_if_abs
     """The value: whether the candidate is registered. False only with ``only_if_absent``."""
     code = Op.CANDIDATE_ADD if only_if_absent else Op.CANDIDATE_REGISTER
     frame = (int(code), name, encoded.node_id, ttl_ms, encoded.info)
-    return Operation(f"register a candidate for {name.decode('ascii')!r}", frame, lambda reply: reply[2:3] != [0], changes=True)
+    return Operation(
+        f"register a candidate for {name.decode('ascii')!r}", frame, lambda reply: reply[2:3] != [0], changes=True
+    )

@@ -51,7 +51,12 @@ class ClaimRequest(AcquireRequest):
     refused: Reply = []  # noqa: RUF012  (replaced, never changed)
 
     def __init__(
-        self, sessions: Sessions, registrations: Registrations, spec: arguments.AcquireSpec, claim: Claim, timeout_s: float
+        self,
+        sessions: Sessions,
+        registrations: Registrations,
+        spec: arguments.AcquireSpec,
+        claim: Claim,
+        timeout_s: float,
     ) -> None:
         super().__init__(sessions, spec, timeout_s)
         self._registrations = registrations

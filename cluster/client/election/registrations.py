@@ -133,7 +133,9 @@ class Registration:
     def answered(self, reply: Reply) -> None:
         self._request = None
         if reply[0] != Status.OK:
-            logger.warning("candidate.refused name=%s node_id=%s answer=%s", self.name.decode("ascii"), self.shown, reply)
+            logger.warning(
+                "candidate.refused name=%s node_id=%s answer=%s", self.name.decode("ascii"), self.shown, reply
+            )
         # If it was refused, the next renewal reports it missing, and it is registered again.
         self.group.add(self)
 

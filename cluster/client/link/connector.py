@@ -53,7 +53,10 @@ def parse_endpoints(endpoints: object) -> list[str]:
     elif isinstance(endpoints, Iterable) and not isinstance(endpoints, (bytes, bytearray)):
         texts = list(endpoints)
     else:
-        raise UsageError(f"endpoints must be text or a sequence of texts, not {type(endpoints).__name__}", "for example 127.0.0.1:7101")
+        raise UsageError(
+            f"endpoints must be text or a sequence of texts, not {type(endpoints).__name__}",
+            "for example 127.0.0.1:7101",
+        )
     found: dict[str, None] = {}
     for text in texts:
         if not isinstance(text, (str, Address)):
@@ -63,5 +66,7 @@ def parse_endpoints(endpoints: object) -> list[str]:
             raise UsageError(f"endpoint {address}: port 0 cannot be connected to", "give the node's port")
         found[str(address)] = None
     if not 1 <= len(found) <= ENDPOINTS_MAX:
-        raise UsageError(f"endpoints names {len(found)} addresses", f"give 1 to {ENDPOINTS_MAX}, as host:port,host:port")
+        raise UsageError(
+            f"endpoints names {len(found)} addresses", f"give 1 to {ENDPOINTS_MAX}, as host:port,host:port"
+        )
     return list(found)

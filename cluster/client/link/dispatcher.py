@@ -121,7 +121,9 @@ class Dispatcher(CallLoop, LinkOwner):
         request.deadline = deadline
         request.state = RequestState.ASKED
         waiter = request.waiter
-        payload = connection.ask(request, request.operation(now), link.epoch, now, wait=waiter is not None and waiter.reads)
+        payload = connection.ask(
+            request, request.operation(now), link.epoch, now, wait=waiter is not None and waiter.reads
+        )
         if payload is None:
             request.state = RequestState.NEW
             return False

@@ -295,7 +295,9 @@ class LeaderLink:
         said = error.detail if isinstance(error, CoordinationError) else getattr(error, "strerror", None)
         text = said or str(error) or type(error).__name__
         logger.debug("link.dial_failed address=%s reason=%s", address, text)
-        self._search.failed(address, text, kind, self._env.clock(), scouting=self.connection is not None and not self.leading)
+        self._search.failed(
+            address, text, kind, self._env.clock(), scouting=self.connection is not None and not self.leading
+        )
         self._look_soon()
         self._owner.dial_failed()
 
@@ -306,7 +308,9 @@ class LeaderLink:
             return
         if not self._belongs(welcome, now):
             stream.close("another cluster")
-            self._search.failed(address, "it belongs to another cluster", None, now, scouting=self.connection is not None)
+            self._search.failed(
+                address, "it belongs to another cluster", None, now, scouting=self.connection is not None
+            )
             self._look_soon()
             return
         leading = welcome.epoch > 0
@@ -338,7 +342,9 @@ class LeaderLink:
         self._silent = False
         if self._leaderless:
             self._leaderless = False
-            logger.warning("link.leader_back address=%s after_s=%.0f", connection.address, self._env.clock() - self._led_at)
+            logger.warning(
+                "link.leader_back address=%s after_s=%.0f", connection.address, self._env.clock() - self._led_at
+            )
         self.epoch = epoch
         self._search.found(connection.address, connection.node_id)
         logger.info("link.leader address=%s epoch=%d", connection.address, epoch)
@@ -377,7 +383,12 @@ class LeaderLink:
         if late:
             # This process stood still, not the node. Check the leases first, then read what has come meanwhile.
             self._owner.time_jumped()
-        if late or connection is None or connection.heard_at >= self._fine_at or not (connection.pinged or self._owner.expects_answer()):
+        if (
+            late
+            or connection is None
+            or connection.heard_at >= self._fine_at
+            or not (connection.pinged or self._owner.expects_answer())
+        ):
             self._fine_at = now
             self._silent = False
         self._beats += 1
@@ -391,7 +402,11 @@ class LeaderLink:
             self._cluster_seen_at = self._led_at = now
         elif now - self._led_at > LEADERLESS_S and not self._leaderless:
             self._leaderless = True
-            logger.warning("link.no_leader for_s=%.0f reason=%s", now - self._led_at, self.trouble().text or "no node names a raft leader")
+            logger.warning(
+                "link.no_leader for_s=%.0f reason=%s",
+                now - self._led_at,
+                self.trouble().text or "no node names a raft leader",
+            )
         if connection is None:
             self.want()
             return

@@ -99,7 +99,9 @@ class LeaderSearch:
         """Seconds until ``next`` may return an address."""
         return max(0.0, self._next_at - now)
 
-    def failed(self, address: str, text: str, kind: type[CoordinationError] | None, now: float, *, scouting: bool) -> None:
+    def failed(
+        self, address: str, text: str, kind: type[CoordinationError] | None, now: float, *, scouting: bool
+    ) -> None:
         """An attempt failed. ``scouting``: the client is connected to a node that does not lead."""
         self._failures[address] = _Failure(text, kind)
         if scouting and address in self._node_at:
@@ -134,7 +136,11 @@ class LeaderSearch:
             self._go_on(now)
         else:
             address = next((address for address, node_id in self._node_at.items() if node_id == leader), leader)
-            others = [other for other in self._order if other != address and (other in self._endpoints or other in self._members)]
+            others = [
+                other
+                for other in self._order
+                if other != address and (other in self._endpoints or other in self._members)
+            ]
             self._order = [*others, address] if self._in_vain(address) else [address, *others]
             self._try_all(now)
         self._leader = leader

@@ -68,7 +68,9 @@ class Stage:
             "names_per_s": round(len(self.release_s) / self.took_s, 1),
             "acquire_ms": _summary(self.acquire_s),
             "release_ms": _summary(self.release_s),
-            "acquire_histogram": [[bound, count] for bound, count in zip((*BOUNDS_MS, None), self.counts(), strict=True)],
+            "acquire_histogram": [
+                [bound, count] for bound, count in zip((*BOUNDS_MS, None), self.counts(), strict=True)
+            ],
         }
 
 
@@ -80,7 +82,11 @@ def _summary(seconds: list[float]) -> dict[str, float]:
 
 def declare(parser: Parser) -> None:
     parser.add_options(
-        (*CLIENT, Option("--in-use", "measure the full load although others use the raft group", named="TENURE_BENCH_IN_USE"), JSON)
+        (
+            *CLIENT,
+            Option("--in-use", "measure the full load although others use the raft group", named="TENURE_BENCH_IN_USE"),
+            JSON,
+        )
     )
 
 
@@ -91,7 +97,11 @@ def execute(args: argparse.Namespace) -> int:
         emit_json({"others_entries_per_s": others, "stages": results})
         return 0
     rows = [
-        (stage.title, found["names_per_s"], *(found[verb][key] for verb in ("acquire_ms", "release_ms") for key in ("p50", "p99", "max")))
+        (
+            stage.title,
+            found["names_per_s"],
+            *(found[verb][key] for verb in ("acquire_ms", "release_ms") for key in ("p50", "p99", "max")),
+        )
         for stage, found in zip(stages, results, strict=True)
     ]
     emit(table(("", "names/s", "acquire p50", "p99", "max", "release p50", "p99", "max, ms"), rows) + "\n")
@@ -127,7 +137,11 @@ async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
             background_stderr.write(f"tenure: {number} of {len(stages)}: {stage.title}, for {STAGE_S:g} s\n")
             await _run(coordinator, stage)
         if len(stages) == 1:
-            why = f"others use this raft group ({others:.0f} log entries a second)" if raft else "others may use this store"
+            why = (
+                f"others use this raft group ({others:.0f} log entries a second)"
+                if raft
+                else "others may use this store"
+            )
             background_stderr.write(f"tenure: {why}, so this was all. Give --in-use to load it fully\n")
         return others, stages
 
@@ -135,7 +149,10 @@ async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
 async def _run(coordinator: AsyncCoordinator, stage: Stage) -> None:
     began = time.perf_counter()
     prefix = f"tenure-bench/{os.urandom(4).hex()}/"
-    callers = [asyncio.ensure_future(_call(coordinator, stage, f"{prefix}{number}", began + STAGE_S)) for number in range(stage.callers)]
+    callers = [
+        asyncio.ensure_future(_call(coordinator, stage, f"{prefix}{number}", began + STAGE_S))
+        for number in range(stage.callers)
+    ]
     try:
         await asyncio.gather(*callers)
     finally:

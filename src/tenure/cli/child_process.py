@@ -88,7 +88,9 @@ class ChildProcess:
         try:
             return self._process.wait(within_s)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self.log_path.stem} did not end within {within_s:g} s of SIGTERM\n{self.log()}") from None
+            raise AssertionError(
+                f"{self.log_path.stem} did not end within {within_s:g} s of SIGTERM\n{self.log()}"
+            ) from None
         finally:
             self.kill()
 

@@ -30,7 +30,9 @@ def execute(args: argparse.Namespace) -> int:
     from tenure.stores import connect, lookup
 
     if not lookup.is_url(args.connect):
-        raise UsageError("init prepares a store, and raft nodes need no preparation", "give the store's URL to --connect")
+        raise UsageError(
+            "init prepares a store, and raft nodes need no preparation", "give the store's URL to --connect"
+        )
     target = lookup.find(args.connect)
     if args.print:
         emit((target.store().setup() or f"{target.shown} needs no preparation").rstrip() + "\n")

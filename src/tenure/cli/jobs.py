@@ -29,18 +29,29 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "ID...": ("ids", {"metavar": "ID", "nargs": "+", "help": "the ids of the runs"}),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
     "--failed": ("--failed", {"action": "store_true", "help": "all failed runs of the job, instead of ids"}),
-    "--state": ("--state", {"choices": STATES, "metavar": "STATE", "help": f"list the runs in this state: {', '.join(STATES)}"}),
+    "--state": (
+        "--state",
+        {"choices": STATES, "metavar": "STATE", "help": f"list the runs in this state: {', '.join(STATES)}"},
+    ),
     "--done": ("--done", {"action": "store_true", "help": "the call has happened"}),
     "--result": ("--result", {"metavar": "JSON", "help": "with --done: what the step returns"}),
-    "--not-done": ("--not-done", {"action": "store_true", "help": "it has not, so the step calls again; end its sender first"}),
+    "--not-done": (
+        "--not-done",
+        {"action": "store_true", "help": "it has not, so the step calls again; end its sender first"},
+    ),
     "--new-key": ("--new-key", {"action": "store_true", "help": "with --not-done: call with another idempotency key"}),
     "--token": ("--token", {"type": int, "metavar": "N", "help": "answer only for the call with this token"}),
     "--version": ("--version", {"type": int, "metavar": "N", "help": "hand the run to this version of the job"}),
-    "--below": ("--below", {"type": int, "metavar": "N", "help": "pause only the processes with a lower version of the job"}),
+    "--below": (
+        "--below",
+        {"type": int, "metavar": "N", "help": "pause only the processes with a lower version of the job"},
+    ),
 }
 
 
-def _action(usage: str, summary: str, description: str, example: str, work: Callable[[Jobs, argparse.Namespace], int]) -> Action:
+def _action(
+    usage: str, summary: str, description: str, example: str, work: Callable[[Jobs, argparse.Namespace], int]
+) -> Action:
     def declare(parser: Parser) -> None:
         words = [word for word in usage.split() if not word.startswith("--")]
         parser.usage = f"{parser.prog} {' '.join(words)} --connect HOST:PORT [OPTIONS]"
@@ -53,7 +64,9 @@ def _action(usage: str, summary: str, description: str, example: str, work: Call
         with open_coordinator(args) as coordinator:
             return work(coordinator.jobs, args)
 
-    return Action(summary, description, f"example:\n  {{prog}} jobs {example} --connect 127.0.0.1:7101", declare, execute)
+    return Action(
+        summary, description, f"example:\n  {{prog}} jobs {example} --connect 127.0.0.1:7101", declare, execute
+    )
 
 
 def _runs_table(runs: Sequence[RunState]) -> str:
@@ -70,7 +83,16 @@ def _job_row(job: JobState) -> tuple[object, ...]:
     last = f"{moment(job.runs[0].due)} {job.runs[0].outcome}" if job.runs else None
     counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
     after = next((run.after for run in job.open if run.after is not None), None)
-    return job.name, job.kind, job.times, "paused" if job.paused else moment(job.next_run), last, counts, after, job.error
+    return (
+        job.name,
+        job.kind,
+        job.times,
+        "paused" if job.paused else moment(job.next_run),
+        last,
+        counts,
+        after,
+        job.error,
+    )
 
 
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
@@ -93,13 +115,19 @@ def _list(jobs: Jobs, args: argparse.Namespace) -> int:
     states = _states(jobs) if args.job is None else [jobs.state(args.job)]
     if args.job is not None and states[0].kind != "job":
         return _show_job(jobs, args)
-    runs = [run for job in states for run in job.open] if args.state is None else list(jobs.runs(args.job, state=args.state))
+    runs = (
+        [run for job in states for run in job.open]
+        if args.state is None
+        else list(jobs.runs(args.job, state=args.state))
+    )
     stuck = [run for job in states for run in job.stuck if args.state in (None, run.state)]
     twice = jobs.twice(args.job) if args.state is None else []
     if args.json:
         emit_json({"jobs": plain(states), "runs": plain(stuck if everything else runs), "twice": plain(twice)})
     elif everything:
-        emit(table(("job", "kind", "times", "next", "last", "open", "after", "error"), [_job_row(job) for job in states]))
+        emit(
+            table(("job", "kind", "times", "next", "last", "open", "after", "error"), [_job_row(job) for job in states])
+        )
         emit(f"\nThese runs need you:\n\n{_runs_table(stuck)}" if stuck else "")
     else:
         emit(_runs_table(runs))
@@ -133,7 +161,9 @@ def _show(jobs: Jobs, args: argparse.Namespace) -> int:
     emit(_runs_table([run]))
     if run.doubt is not None:
         emit(f"\n{_calls_table([run.doubt])}\nAsk the service whether this call has happened. ")
-        emit(f"Before you answer --not-done, end the process {printable(run.doubt.node_id)}: if it is only frozen, it may still call.\n")
+        emit(
+            f"Before you answer --not-done, end the process {printable(run.doubt.node_id)}: if it is only frozen, it may still call.\n"
+        )
     return 0
 
 
@@ -143,14 +173,18 @@ def _resolve(jobs: Jobs, args: argparse.Namespace) -> int:
     try:
         result = None if args.result is None else json.loads(args.result)
     except ValueError:
-        raise UsageError(f"--result {args.result!r} is not JSON", "a text needs quotes: --result '\"ch_123\"'") from None
+        raise UsageError(
+            f"--result {args.result!r} is not JSON", "a text needs quotes: --result '\"ch_123\"'"
+        ) from None
     # All are looked at first, so that a wrong id changes nothing.
     doubts = [jobs.run(args.job, id).doubt or id for id in args.ids]
     if wrong := [id for id in doubts if isinstance(id, str)]:
         raise UsageError(f"run {wrong[0]!r} is not in doubt", "nothing was changed")
     calls = [call for call in doubts if not isinstance(call, str)]
     for call in calls:
-        jobs.resolve(args.job, call.id, done=args.done, result=result, new_key=args.new_key, token=args.token or call.token)
+        jobs.resolve(
+            args.job, call.id, done=args.done, result=result, new_key=args.new_key, token=args.token or call.token
+        )
         if not args.json:
             again = f"calls again. Make sure that its sender {call.node_id} has ended"
             emit(printable(f"{call.id}: step {call.step} {'is done' if args.done else again}") + "\n")
@@ -163,7 +197,9 @@ def _retry(jobs: Jobs, args: argparse.Namespace) -> int:
     if bool(args.ids) == args.failed:
         raise UsageError("it is not clear which runs to retry", "give either their ids or --failed")
     # All are looked at first, so that a wrong id changes nothing.
-    runs = [jobs.run(args.job, id) for id in args.ids] or [run for run in jobs.state(args.job).open if run.state == "failed"]
+    runs = [jobs.run(args.job, id) for id in args.ids] or [
+        run for run in jobs.state(args.job).open if run.state == "failed"
+    ]
     for run in runs:
         jobs.retry(args.job, run.id, version=args.version)
         emit("" if args.json else printable(f"{run.id} goes on") + "\n")

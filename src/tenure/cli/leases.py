@@ -35,7 +35,12 @@ def declare(parser: Parser) -> None:
             Option("--prefix", "list only names that begin with this", str, "", metavar="TEXT"),
             Option("--history", "list who held this name", str, metavar="NAME"),
             Option("--watch", "then print a line for each event, until you interrupt it"),
-            Option("--after", "with --watch: no list, but the events after this number", count(0, (1 << 63) - 1), metavar="N"),
+            Option(
+                "--after",
+                "with --watch: no list, but the events after this number",
+                count(0, (1 << 63) - 1),
+                metavar="N",
+            ),
             JSON,
         )
     )

@@ -59,7 +59,11 @@ LEASE_TIME = Option(
 GRACE = Option("--grace", "seconds between TERM and KILL if COMMAND has to end", seconds(0, 3600), 10.0, metavar="S")
 OPTIONS = (
     *CLIENT,
-    replace(LEASE_TIME, help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g}, or --min-lease-time if that is longer", default=None),
+    replace(
+        LEASE_TIME,
+        help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g}, or --min-lease-time if that is longer",
+        default=None,
+    ),
     Option("--wait", "seconds to wait for the name; 0: one attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"),
     Option(
         "--min-lease-time",
@@ -68,7 +72,9 @@ OPTIONS = (
         0.0,
         metavar="S",
     ),
-    Option("--max-leaders", "how many may hold the name at the same time; the same for all", count(1, 1024), 1, metavar="N"),
+    Option(
+        "--max-leaders", "how many may hold the name at the same time; the same for all", count(1, 1024), 1, metavar="N"
+    ),
     Option("--worker-version", "the release of COMMAND, which leases shows", str, None, metavar="TEXT"),
     GRACE,
 )
@@ -187,7 +193,9 @@ async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> i
     return complain(f"{args.name!r} was not granted: {who}{waited}", hint, EXIT_NOT_GRANTED)
 
 
-async def run_guarded(command: GuardedCommand, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+async def run_guarded(
+    command: GuardedCommand, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]
+) -> int:
     """Run the command under ``lease``, and return the exit status. Raises CoordinationError if a part of the command may still run."""
     # A store that can forget grants at most its grace period at a time.
     lease_time = lease._state.granted_ms / 1000

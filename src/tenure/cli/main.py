@@ -147,7 +147,9 @@ def _columns(rows: dict[str, str]) -> str:
 def _dispatch(argv: list[str], prog: str) -> int:
     if getattr(sys, "frozen", False):
         # ``sys.executable`` is the program itself, which would start itself again and again.
-        raise UsageError("commands need a Python interpreter, which a program frozen into one file lacks", "install tenure beside it")
+        raise UsageError(
+            "commands need a Python interpreter, which a program frozen into one file lacks", "install tenure beside it"
+        )
     if not argv or argv[0] in ("-h", "--help", "help"):
         sys.stdout.write(_TOP_HELP.format(prog=prog, commands=_columns(COMMANDS)))
         return 0 if argv else EXIT_USAGE
@@ -174,12 +176,20 @@ def _dispatch(argv: list[str], prog: str) -> int:
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_args(argv))
     args.rest = rest
-    if command in OF_RAFT_GROUP and command not in ("demo", "doctor") and isinstance(getattr(args, "connect", None), str):
-        raise UsageError(f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'")
+    if (
+        command in OF_RAFT_GROUP
+        and command not in ("demo", "doctor")
+        and isinstance(getattr(args, "connect", None), str)
+    ):
+        raise UsageError(
+            f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
+        )
     if rest is not None and command not in TAKES_COMMAND:
         raise UsageError(f"{name} takes no command after --", f"'{prog} {name} --help' shows what is accepted")
     # ``lock`` must end its command in time, and a node must serve, even while nobody reads their stderr.
-    configure_logging(args.log_level, args.log_format, background_stderr if command in (*TAKES_COMMAND, "node") else sys.stderr)
+    configure_logging(
+        args.log_level, args.log_format, background_stderr if command in (*TAKES_COMMAND, "node") else sys.stderr
+    )
     status = action.execute(args)
     sys.stdout.flush()
     return status
@@ -187,7 +197,9 @@ def _dispatch(argv: list[str], prog: str) -> int:
 
 def actions_of(command: str) -> dict[str, Action]:
     """Import a command and return its actions by name. A command without several actions has one, without a name."""
-    module: Any = importlib.import_module(f"tenure.cli.group.{command}" if command in OF_RAFT_GROUP else f"tenure.cli.{command}")
+    module: Any = importlib.import_module(
+        f"tenure.cli.group.{command}" if command in OF_RAFT_GROUP else f"tenure.cli.{command}"
+    )
     actions: dict[str, Action] = getattr(module, "ACTIONS", {})
     return actions or {"": Action("", module.DESCRIPTION, module.EXAMPLE, module.declare, module.execute)}
 
@@ -211,7 +223,9 @@ def _find_action(command: str, argv: list[str], prog: str) -> tuple[str, Action 
 
 def make_parser(name: str, action: Action, prog: str) -> Parser:
     parser = Parser(
-        prog=f"{prog} {name}", description=action.description.strip(), epilog=action.example.replace("{prog}", prog).strip()
+        prog=f"{prog} {name}",
+        description=action.description.strip(),
+        epilog=action.example.replace("{prog}", prog).strip(),
     )
     action.declare(parser)
     return parser

@@ -82,7 +82,9 @@ async def _once(args: argparse.Namespace) -> int:
 class _CommandGate(AsyncMigrationGate):
     """A gate whose migration is COMMAND."""
 
-    def __init__(self, nodes: AsyncCoordinator, options: ElectionOptions, args: argparse.Namespace, signals: asyncio.Queue[int]) -> None:
+    def __init__(
+        self, nodes: AsyncCoordinator, options: ElectionOptions, args: argparse.Namespace, signals: asyncio.Queue[int]
+    ) -> None:
         super().__init__(nodes, options, allow_ephemeral=args.allow_ephemeral)
         self._args = args
         self._signals = signals
@@ -103,12 +105,18 @@ class _CommandGate(AsyncMigrationGate):
     def _report(self, outcome: MigrationOutcome) -> int:
         if isinstance(outcome, Skipped):
             waited = f"{self._elector.options.wait_time:.10g}"
-            return complain(f"{self._args.name!r} is not done yet: others ran it for {waited} s", "try again later", EXIT_NOT_GRANTED)
+            return complain(
+                f"{self._args.name!r} is not done yet: others ran it for {waited} s",
+                "try again later",
+                EXIT_NOT_GRANTED,
+            )
         if not isinstance(outcome, Failed):
             return 0
         if self._status is None:
             raise outcome.cause
-        return complain("COMMAND succeeded, but that could not be recorded", f"it may run again: {outcome.cause}", EXIT_UNAVAILABLE)
+        return complain(
+            "COMMAND succeeded, but that could not be recorded", f"it may run again: {outcome.cause}", EXIT_UNAVAILABLE
+        )
 
     async def _command(self) -> None:
         if not self._ending.cancel():

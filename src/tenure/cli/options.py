@@ -96,7 +96,11 @@ class Parser(argparse.ArgumentParser):
                 value = given if option.read is None else _read(option, given, option.flag)
             elif text := environ.get(option.variable, "").strip():
                 # Files of variables may have Windows line ends. An empty variable does not count: unit files reset one like that.
-                value = _read(option, text, option.variable) if option.read else switch_is_on(option.variable, environ=environ)
+                value = (
+                    _read(option, text, option.variable)
+                    if option.read
+                    else switch_is_on(option.variable, environ=environ)
+                )
             elif option.required:
                 raise UsageError(
                     f"{option.flag} is missing",
@@ -227,7 +231,9 @@ TIMEOUT = Option("--timeout", "seconds to wait for an answer of the nodes", seco
 
 def log_level(default: str) -> Option:
     """Return the option ``--log-level`` with a command's own default."""
-    return Option("--log-level", "log this and everything worse", str, default, choices=("debug", "info", "warning", "error"))
+    return Option(
+        "--log-level", "log this and everything worse", str, default, choices=("debug", "info", "warning", "error")
+    )
 
 
 CLIENT: tuple[Option, ...] = (CONNECT, SECRET_FILE, *TLS, TIMEOUT, LOG_FORMAT, log_level("error"))

@@ -25,7 +25,11 @@ def declare(parser: Parser) -> None:
         (
             *CLIENT,
             Option(
-                "--slot", "only this slot of a leader group, instead of all", count(0, 1023), metavar="N", named="TENURE_REVOKE_SLOT"
+                "--slot",
+                "only this slot of a leader group, instead of all",
+                count(0, 1023),
+                metavar="N",
+                named="TENURE_REVOKE_SLOT",
             ),
             Option("--force", "free the name at once, although its holder may still run", named="TENURE_REVOKE_FORCE"),
             JSON,

@@ -27,9 +27,21 @@ def declare(parser: Parser) -> None:
     parser.add_options(
         (
             *CLIENT,
-            Option("--listen", "address of the page", Address.parse, HERE, metavar="HOST:PORT", named="TENURE_WEB_LISTEN"),
-            Option("--viewer-password", "password of the user viewer, who may look; better set the variable", str, metavar="TEXT"),
-            Option("--admin-password", "password of the user admin, who may also act; better set the variable", str, metavar="TEXT"),
+            Option(
+                "--listen", "address of the page", Address.parse, HERE, metavar="HOST:PORT", named="TENURE_WEB_LISTEN"
+            ),
+            Option(
+                "--viewer-password",
+                "password of the user viewer, who may look; better set the variable",
+                str,
+                metavar="TEXT",
+            ),
+            Option(
+                "--admin-password",
+                "password of the user admin, who may also act; better set the variable",
+                str,
+                metavar="TEXT",
+            ),
             Option("--insecure", "let everybody look without a password", named="TENURE_WEB_INSECURE"),
         )
     )
@@ -37,7 +49,12 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     with open_coordinator(args, admin=bool(args.admin_password)) as coordinator:
-        page = app(coordinator, viewer_password=args.viewer_password, admin_password=args.admin_password, insecure=args.insecure)
+        page = app(
+            coordinator,
+            viewer_password=args.viewer_password,
+            admin_password=args.admin_password,
+            insecure=args.insecure,
+        )
         BackgroundWriter("stdout").write(f"tenure: the page is http://{args.listen}\n")
         serve(page, args.listen, args.log_level)
     return 0

@@ -63,7 +63,9 @@ def name(value: object, field: str = "name") -> bytes:
 
 def names(values: Iterable[str]) -> tuple[bytes, ...]:
     if isinstance(values, (str, bytes)) or not isinstance(values, Iterable):
-        raise UsageError(f"names must be a sequence of names, not {type(values).__name__}", "write acquire_all([name, …])")
+        raise UsageError(
+            f"names must be a sequence of names, not {type(values).__name__}", "write acquire_all([name, …])"
+        )
     checked = tuple(name(value, "name") for value in values)
     if not 1 <= len(checked) <= ACQUIRE_ALL_MAX_NAMES:
         raise UsageError(f"names has {len(checked)} entries", f"give 1 to {ACQUIRE_ALL_MAX_NAMES} names")
@@ -86,7 +88,9 @@ def _number(value: object, field: str) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise UsageError(f"{field} must be seconds (a float or a timedelta), not {type(value).__name__}", "for example 2.5")
+        raise UsageError(
+            f"{field} must be seconds (a float or a timedelta), not {type(value).__name__}", "for example 2.5"
+        )
     try:
         seconds = float(value)
     except OverflowError:
@@ -104,7 +108,9 @@ def duration_ms(value: object, field: str, low_ms: int, high_ms: int) -> int:
     seconds = _number(value, field)
     # Compared in seconds, so that rounding moves no value into the range.
     if not low_ms / 1000 <= seconds <= high_ms / 1000:
-        raise UsageError(f"{field}={seconds:.10g} s is out of range", f"give {low_ms / 1000:g} to {high_ms / 1000:.10g} seconds")
+        raise UsageError(
+            f"{field}={seconds:.10g} s is out of range", f"give {low_ms / 1000:g} to {high_ms / 1000:.10g} seconds"
+        )
     milliseconds = round(seconds * 1000)
     return milliseconds if milliseconds or not seconds else 1
 
@@ -142,7 +148,9 @@ def _optional_int(value: object, below: int, field: str, meaning: str, hint: str
 
 
 def slot(value: object) -> int | None:
-    return _optional_int(value, MAX_LEADERS_MAX, "slot", "slot", f"give 0 to {MAX_LEADERS_MAX - 1}, or None for every slot")
+    return _optional_int(
+        value, MAX_LEADERS_MAX, "slot", "slot", f"give 0 to {MAX_LEADERS_MAX - 1}, or None for every slot"
+    )
 
 
 def token(value: object, slot: object) -> int | None:
@@ -152,7 +160,9 @@ def token(value: object, slot: object) -> int | None:
 
 
 def sequence(value: object) -> int | None:
-    return _optional_int(value, 1 << 63, "after", "event's number", "give the sequence of the last event that you saw, or None for now")
+    return _optional_int(
+        value, 1 << 63, "after", "event's number", "give the sequence of the last event that you saw, or None for now"
+    )
 
 
 def expected_version(value: object) -> int | None:
@@ -188,7 +198,10 @@ def record_value(value: object) -> bytes:
     if not isinstance(value, bytes):
         raise UsageError(f"value must be bytes, not {type(value).__name__}", "encode it, for example as JSON")
     if len(value) > RECORD_VALUE_MAX_BYTES:
-        raise UsageError(f"value has {len(value)} bytes", f"give at most {RECORD_VALUE_MAX_BYTES} bytes, and keep what is larger elsewhere")
+        raise UsageError(
+            f"value has {len(value)} bytes",
+            f"give at most {RECORD_VALUE_MAX_BYTES} bytes, and keep what is larger elsewhere",
+        )
     return value
 
 
@@ -203,7 +216,9 @@ def metadata(value: object) -> bytes:
     except (TypeError, ValueError, RecursionError) as error:
         if type(error).__module__ != "builtins":
             raise  # Not from ``json``: a signal handler may have raised it.
-        raise UsageError(f"metadata cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings") from None
+        raise UsageError(
+            f"metadata cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings"
+        ) from None
     if len(data) > METADATA_MAX_BYTES:
         raise UsageError(f"metadata has {len(data)} bytes as JSON", f"keep it within {METADATA_MAX_BYTES} bytes")
     return data
@@ -250,7 +265,9 @@ def acquire_spec(
     """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
     given = (lease_time, wait_time, leaders, min_lease_time, auto_extend)
     numbers = (_checked_numbers if _HASHABLE.issuperset(map(type, given)) else grant_numbers)(*given)
-    return AcquireSpec(names, *numbers, metadata(meta), default_node if node is None else node_id(node), flag(free_early, "free_early"))
+    return AcquireSpec(
+        names, *numbers, metadata(meta), default_node if node is None else node_id(node), flag(free_early, "free_early")
+    )
 
 
 def grant_numbers(
@@ -263,7 +280,13 @@ def grant_numbers(
             f"min_lease_time={minimum / 1000:g} s is longer than lease_time={lease / 1000:g} s",
             "give at most the lease_time, in seconds",
         )
-    return lease, duration_ms(wait_time, "wait_time", 0, WAIT_MAX_MS), max_leaders(leaders), minimum, flag(auto_extend, "auto_extend")
+    return (
+        lease,
+        duration_ms(wait_time, "wait_time", 0, WAIT_MAX_MS),
+        max_leaders(leaders),
+        minimum,
+        flag(auto_extend, "auto_extend"),
+    )
 
 
 _HASHABLE: Final = frozenset((int, float, bool, timedelta))

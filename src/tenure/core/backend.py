@@ -178,7 +178,9 @@ class Backend(ABC):
     def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
         raise self._lacks("lease_history")
 
-    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+    def register_candidate(
+        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
+    ) -> Call[bool]:
         raise self._lacks("strategic election")
 
     def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
@@ -206,7 +208,9 @@ class Backend(ABC):
         raise self._lacks("transfer_leadership")
 
     def _lacks(self, part: str) -> UsageError:
-        return UsageError(f"{part} does not work on {self.promises.store}", "coordinator.promises says what works there")
+        return UsageError(
+            f"{part} does not work on {self.promises.store}", "coordinator.promises says what works there"
+        )
 
     # Checks.
 
@@ -214,7 +218,8 @@ class Backend(ABC):
         """Raises UsageError in a forked child."""
         if self.loop.forked:
             raise UsageError(
-                "this lease or watch belongs to the parent of this forked process", "get another one from the coordinator, after the fork"
+                "this lease or watch belongs to the parent of this forked process",
+                "get another one from the coordinator, after the fork",
             )
 
     def check_open(self, about: str) -> None:
@@ -227,7 +232,9 @@ class Backend(ABC):
         """Raises UsageError in a forked child, or where blocking would never end."""
         self.check_process()
         if self.loop.on_thread:
-            raise UsageError("a blocking call on the coordinator's own I/O thread would never end", "use coordinator.aio there")
+            raise UsageError(
+                "a blocking call on the coordinator's own I/O thread would never end", "use coordinator.aio there"
+            )
 
     def timeout(self, timeout: object) -> float:
         """The timeout that a verb was given, or the backend's. Raises UsageError for a bad one."""

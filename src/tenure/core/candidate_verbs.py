@@ -60,7 +60,9 @@ class CandidateVerbs(Verbs):
         """
         backend, timeout_s = self._open("register_candidate", timeout)
         candidate = (arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"))
-        return self._run(backend.register_candidate(*candidate, arguments.flag(only_if_absent, "only_if_absent"), timeout_s))
+        return self._run(
+            backend.register_candidate(*candidate, arguments.flag(only_if_absent, "only_if_absent"), timeout_s)
+        )
 
     def unregister_candidate(
         self, name: str, node_id: str | None = None, *, timeout: arguments.Seconds | None = None
@@ -73,7 +75,12 @@ class CandidateVerbs(Verbs):
         return self._run(backend.unregister_candidate(arguments.name(name), who, timeout_s))
 
     def keep_candidate(
-        self, name: str, info: CandidateInfo, ttl: arguments.Seconds = TTL_S, *, timeout: arguments.Seconds | None = None
+        self,
+        name: str,
+        info: CandidateInfo,
+        ttl: arguments.Seconds = TTL_S,
+        *,
+        timeout: arguments.Seconds | None = None,
     ) -> Candidacy:
         """Keep a candidate registered until you close the returned candidacy or this process ends. It is renewed after each third of
         ``ttl``.
@@ -82,7 +89,9 @@ class CandidateVerbs(Verbs):
         Arguments and errors as in ``register_candidate``.
         """
         backend, timeout_s = self._open("keep_candidate", timeout)
-        return self._run(backend.keep_candidate(arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"), timeout_s))
+        return self._run(
+            backend.keep_candidate(arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"), timeout_s)
+        )
 
     def candidates(self, name: str, *, timeout: arguments.Seconds | None = None) -> Candidates:
         """The candidates for ``name``, with every change that was acknowledged before this call. Raises UsageError, Unavailable."""
@@ -145,9 +154,7 @@ class AsyncCandidateVerbs(AsyncVerbs):
     keep_candidate = awaited(CandidateVerbs.keep_candidate)
     candidates = awaited(CandidateVerbs.candidates)
 
-    async def elect(
-        self, name: str, strategy: Strategy, *, timeout: arguments.Seconds | None = None
-    ) -> ElectionResult:
+    async def elect(self, name: str, strategy: Strategy, *, timeout: arguments.Seconds | None = None) -> ElectionResult:
         """See ``Coordinator.elect``."""
         return strategy.elect(await self.candidates(name, timeout=timeout))
 
@@ -181,7 +188,11 @@ class AsyncCandidateVerbs(AsyncVerbs):
             raise
 
 
-def _election(verbs: VerbsBase, spec: arguments.AcquireSpec, strategy: Strategy, claim_timeout: object, timeout: object) -> Election:
+def _election(
+    verbs: VerbsBase, spec: arguments.AcquireSpec, strategy: Strategy, claim_timeout: object, timeout: object
+) -> Election:
     checked_strategy(strategy)
     backend, timeout_s = verbs._open("acquire", timeout)
-    return backend.election(spec, strategy, arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS), timeout_s)
+    return backend.election(
+        spec, strategy, arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS), timeout_s
+    )

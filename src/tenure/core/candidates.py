@@ -114,7 +114,10 @@ def place_in(strategy: Strategy, view: Candidates, node_id: str) -> int | None:
     result = strategy.elect(view)
     place_of = getattr(result, "place_of", None)
     if not callable(place_of):
-        raise UsageError(f"{type(strategy).__name__}.elect returned {type(result).__name__}", "return a tenure.strategic.ElectionResult")
+        raise UsageError(
+            f"{type(strategy).__name__}.elect returned {type(result).__name__}",
+            "return a tenure.strategic.ElectionResult",
+        )
     place = place_of(node_id)
     if place is None or (type(place) is int and 0 <= place < len(view)):
         return place

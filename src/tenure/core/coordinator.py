@@ -32,7 +32,9 @@ class Coordinator(CandidateVerbs):
     raises ``UsageError`` there.
     """
 
-    def __init__(self, backend: Backend | None, open_backend: Callable[[], Backend] | None = None, node_id: str | None = None) -> None:
+    def __init__(
+        self, backend: Backend | None, open_backend: Callable[[], Backend] | None = None, node_id: str | None = None
+    ) -> None:
         super().__init__(Backends(backend, open_backend, node_id))
 
     @property
@@ -187,7 +189,9 @@ class Coordinator(CandidateVerbs):
         """
         return self._follow(_leader_of(self, name, consistent, timeout))
 
-    def group_state(self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None) -> LeaderGroupState:
+    def group_state(
+        self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None
+    ) -> LeaderGroupState:
         """All leaders of ``name``, by slot. Arguments and errors as in ``state``."""
         backend, timeout_s = self._open("state", timeout)
         return self._run(backend.state(arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s))
@@ -249,7 +253,13 @@ class Coordinator(CandidateVerbs):
         return self._follow(_watching(self, Watch, prefix, after, extended, timeout))
 
     def revoke(
-        self, name: str, slot: int | None = None, *, token: int | None = None, force: bool = False, timeout: arguments.Seconds | None = None
+        self,
+        name: str,
+        slot: int | None = None,
+        *,
+        token: int | None = None,
+        force: bool = False,
+        timeout: arguments.Seconds | None = None,
     ) -> int:
         """End a lease as an operator. Needs the admin role.
 
@@ -489,12 +499,16 @@ class AsyncCoordinator(AsyncCandidateVerbs):
 
 def _leader_of(verbs: VerbsBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:
     backend, timeout_s = verbs._open("state", timeout)
-    group: LeaderGroupState = yield backend.state(arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s)
+    group: LeaderGroupState = yield backend.state(
+        arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s
+    )
     leader = group.leaders[0] if group.leaders else None
     return LeaderState(name, name, "held" if leader else "free", leader, group.waiters, group.waiting)
 
 
-def _watching(verbs: VerbsBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object) -> Steps[W]:
+def _watching(
+    verbs: VerbsBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object
+) -> Steps[W]:
     checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
     backend, timeout_s = verbs._open("watch", timeout)
     position: int = (yield backend.newest_event(timeout_s)) if seen is None else seen

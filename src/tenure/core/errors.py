@@ -56,7 +56,9 @@ class CoordinationError(Exception):
     # True if the raft group or the store replied: then it is no outage, whatever the type.
     answered: bool = False
 
-    def __init__(self, detail: str, hint: str = "", *, applied: Applied | None = None, retryable: bool | None = None) -> None:
+    def __init__(
+        self, detail: str, hint: str = "", *, applied: Applied | None = None, retryable: bool | None = None
+    ) -> None:
         self.detail = detail
         self.hint = hint
         if applied is not None:
@@ -161,7 +163,9 @@ def lost_error(name: str, token: int, reason: LossReason, known: str) -> LeaseLo
     )
 
 
-def fenced_error(about: str, bound: str, name: str, token: int, expected: int | None = None) -> FencedError | VersionConflictError:
+def fenced_error(
+    about: str, bound: str, name: str, token: int, expected: int | None = None
+) -> FencedError | VersionConflictError:
     """The error for a write that a fence refused.
 
     Args:
@@ -172,13 +176,18 @@ def fenced_error(about: str, bound: str, name: str, token: int, expected: int | 
     """
     if bound and bound != name:
         if expected == 0:
-            return VersionConflictError(f"{about}: it was expected not to exist, and a holder of {bound!r} has written it", "read it")
+            return VersionConflictError(
+                f"{about}: it was expected not to exist, and a holder of {bound!r} has written it", "read it"
+            )
         writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
-        error = FencedError(f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}")
+        error = FencedError(
+            f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}"
+        )
         error._foreign = True
         return error
     return FencedError(
-        f"{about}: token {token} is not a live one of {name!r}", "stop this work: its lease is over, and another may hold the name"
+        f"{about}: token {token} is not a live one of {name!r}",
+        "stop this work: its lease is over, and another may hold the name",
     )
 
 

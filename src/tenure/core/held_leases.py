@@ -116,7 +116,10 @@ class HeldLeases(LoopListener):
         """What this process knows now about the renewals of a lease."""
         session = lease.session
         renewed_at = lease.renewed_at if session is None else max(lease.renewed_at, session.renewed_at)
-        facts = [f"last renewed {self.clock() - renewed_at:.1f} s ago" + ("" if lease.auto_extend else ", without auto_extend")]
+        facts = [
+            f"last renewed {self.clock() - renewed_at:.1f} s ago"
+            + ("" if lease.auto_extend else ", without auto_extend")
+        ]
         if stood_still_s := self._loop.stood_still_s():
             facts.append(f"this process stood still for {stood_still_s:.1f} s")
         elif error := self._loop.error():
@@ -127,7 +130,12 @@ class HeldLeases(LoopListener):
         if self.leases.get(lease.key) is lease and lease.told:
             logger.warning(
                 "lease.lost name=%s slot=%d token=%d lease_time=%g reason=%s: %s",
-                lease.shown, lease.slot, lease.token, lease.lease_ms / 1000, lease.reason, lease.detail,
+                lease.shown,
+                lease.slot,
+                lease.token,
+                lease.lease_ms / 1000,
+                lease.reason,
+                lease.detail,
             )
         self.remove(lease)
 

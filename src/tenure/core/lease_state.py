@@ -96,7 +96,15 @@ class LeaseState:
     """
 
     def __init__(
-        self, owner: LeaseOwner, name: bytes, acq_id: bytes, token: int, slot: int, node_id: bytes, lease_ms: int, auto_extend: bool
+        self,
+        owner: LeaseOwner,
+        name: bytes,
+        acq_id: bytes,
+        token: int,
+        slot: int,
+        node_id: bytes,
+        lease_ms: int,
+        auto_extend: bool,
     ) -> None:
         self.owner = owner
         self.process = this_process()

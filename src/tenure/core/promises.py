@@ -68,7 +68,9 @@ class Promises:
             "Records are durable."
             if self.records == "durable"
             else "Records may go back, so a finished job may run again. A step without key_lasts needs accept_lost_writes.",
-            "The store wakes waiting callers." if self.wakes == "push" else "Waiting callers poll, at least once a second.",
+            "The store wakes waiting callers."
+            if self.wakes == "push"
+            else "Waiting callers poll, at least once a second.",
             "Two holders are possible if the store's clock and a client's clock jump together.",
             "Tokens and events are ordered for each name, and not between names.",
             *["tenure.fencing.fence checks a lease inside your own transaction."] * self.fence_in_transaction,

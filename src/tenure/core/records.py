@@ -15,7 +15,9 @@ from tenure.core.verbs import AsyncVerbs, Verbs, awaited, iterated
 from tenure.core.watch import AsyncRecordWatch, RecordWatch
 
 
-def _write(verbs: Verbs, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object) -> Any:
+def _write(
+    verbs: Verbs, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object
+) -> Any:
     verb = "delete" if value is None else "put"
     backend, timeout_s = verbs._open(verb, timeout)
     write = Write(arguments.name(key, "key"), value, _writer(lease), arguments.expected_version(expected_version))

@@ -271,7 +271,5 @@ class RecordWatch(ThreadWatch[RecordItem]):
     """
 
 
-
-
 class AsyncRecordWatch(TaskWatch[RecordItem]):
     """``RecordWatch`` for the tasks of one event loop. Close it, or use it in an ``async with`` block."""

@@ -258,7 +258,11 @@ class AsyncLeaderLatch(AsyncState):
                     run.unanswered(error)
                     known = isinstance(error, CoordinationError)
                     log.warning(
-                        "latch.retry name=%s in_s=%g error=%s", stored, pause_s, error, exc_info=None if known else error
+                        "latch.retry name=%s in_s=%g error=%s",
+                        stored,
+                        pause_s,
+                        error,
+                        exc_info=None if known else error,
                     )
                     await asyncio.wait({closed}, timeout=pause_s)
                     pause_s = min(2 * pause_s, PAUSE_MAX_S)
@@ -347,7 +351,9 @@ class AsyncLeaderLatch(AsyncState):
             raise given_up
 
 
-async def _worked(lease: AsyncLease, work: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+async def _worked(
+    lease: AsyncLease, work: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> T:
     try:
         return await work(*args, **kwargs)
     except BaseException as error:
@@ -374,9 +380,7 @@ def options_of_latch(options: ElectionOptions | None) -> ElectionOptions:
 
 def refuse_started(started: bool) -> None:
     if started:
-        raise UsageError(
-            "this latch was started or closed before", "make a new one"
-        )
+        raise UsageError("this latch was started or closed before", "make a new one")
 
 
 def checked_callback(callback: C, field: str) -> C:

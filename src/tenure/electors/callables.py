@@ -69,7 +69,10 @@ def check_returned(action: Callable[..., object], value: object) -> UsageError |
     elif inspect.isasyncgen(value):
         kind, hint = "an async generator", f"it was not run: {_LAZY}"
     elif isinstance(value, (concurrent.futures.Future, asyncio.Future)):
-        kind, hint = "a future", "its work would go on without the lease, so it was cancelled; return when the work is done"
+        kind, hint = (
+            "a future",
+            "its work would go on without the lease, so it was cancelled; return when the work is done",
+        )
     elif inspect.isawaitable(value):
         kind, hint = "an awaitable", "use AsyncLeaderElector for it"
     else:
@@ -125,7 +128,10 @@ def _check_not_lazy(action: Any, target: Any) -> None:
             target.close()
         raise UsageError(f"the action is {type(target).__name__}, not a callable", hint)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
-        raise UsageError(f"{_shown(action)} is a generator function", f"{_LAZY}; iterate inside `with elector.leading(name):` instead")
+        raise UsageError(
+            f"{_shown(action)} is a generator function",
+            f"{_LAZY}; iterate inside `with elector.leading(name):` instead",
+        )
 
 
 def _call_off(value: object) -> None:

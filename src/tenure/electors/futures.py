@@ -36,7 +36,9 @@ class BackgroundMixin(LeadingMixin):
         """Run the action if the run may begin, wait for its end whatever happens, and report it. Called in a child task."""
         raise AssertionError("a form without work")
 
-    def _begin(self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False) -> ThreadFuture[R]:
+    def _begin(
+        self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False
+    ) -> ThreadFuture[R]:
         """Start a run in a copy of the caller's context.
 
         Args:

@@ -292,5 +292,7 @@ def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, An
 
 def _checked(callback: Callback | None, field: str) -> Callback | None:
     if inspect.iscoroutinefunction(callback):
-        raise UsageError(f"{field} is a coroutine function, and is called on a thread", "write it as def, or use AsyncLeaderLatch")
+        raise UsageError(
+            f"{field} is a coroutine function, and is called on a thread", "write it as def, or use AsyncLeaderLatch"
+        )
     return checked_callback(callback, field)

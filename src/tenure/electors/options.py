@@ -60,7 +60,9 @@ class ElectionOptions:
     free_early: bool = True
 
     def __post_init__(self) -> None:
-        arguments.grant_numbers(self.lease_time, self.wait_time, self.max_leaders, self.min_lease_time, self.auto_extend)
+        arguments.grant_numbers(
+            self.lease_time, self.wait_time, self.max_leaders, self.min_lease_time, self.auto_extend
+        )
         arguments.flag(self.free_early, "free_early")
         lease_s = _seconds(self.lease_time)
         if self.node_id is not None and not callable(self.node_id):
@@ -96,7 +98,9 @@ def acquire_arguments(options: ElectionOptions) -> dict[str, Any]:
 def require_one_leader(options: ElectionOptions, what: str) -> None:
     """Raise UsageError if ``options`` allow several leaders. ``what`` needs exactly one."""
     if options.max_leaders != 1:
-        raise UsageError(f"max_leaders={options.max_leaders}, but {what} has one leader at a time", "leave max_leaders out")
+        raise UsageError(
+            f"max_leaders={options.max_leaders}, but {what} has one leader at a time", "leave max_leaders out"
+        )
 
 
 def _seconds(value: float | timedelta) -> float:

@@ -98,7 +98,9 @@ class ThreadLeaderElector(BackgroundMixin):
         """Do the same as ``run_if_leader``, with a future of ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
         return self._run(name, partial(action, *args, **kwargs), Run[T].result, holder=True)
 
-    def _run(self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False) -> ThreadFuture[R]:
+    def _run(
+        self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False
+    ) -> ThreadFuture[R]:
         check_sync(call)
         runs = self._runs
         if runs.closed:

@@ -39,7 +39,9 @@ _PLACEHOLDER = re.compile(r"\?|%s|[:$][0-9]+|:[A-Za-z_][A-Za-z0-9_]*|%\([A-Za-z_
 
 
 def _column(value: object) -> str:
-    return _matching(value, _COLUMN, "column", "a plain SQL name", "use at most 63 letters, digits and _, no digit first")
+    return _matching(
+        value, _COLUMN, "column", "a plain SQL name", "use at most 63 letters, digits and _, no digit first"
+    )
 
 
 def _table(value: object) -> str:
@@ -47,7 +49,9 @@ def _table(value: object) -> str:
 
 
 def _placeholder(value: object) -> str:
-    return _matching(value, _PLACEHOLDER, "placeholder", "a driver's placeholder", "write ?, %s, :1, $1, :token or %(token)s")
+    return _matching(
+        value, _PLACEHOLDER, "placeholder", "a driver's placeholder", "write ?, %s, :1, $1, :token or %(token)s"
+    )
 
 
 def _matching(value: object, rule: re.Pattern[str], field: str, meaning: str, hint: str) -> str:
@@ -134,7 +138,8 @@ def confirm(row_count: int, resource: str, token: int) -> None:
     """
     if isinstance(row_count, bool) or not isinstance(row_count, int) or row_count < 0:
         raise UsageError(
-            f"{resource!r}: row count {row_count!r} is not a number of rows", "give the cursor's rowcount after the UPDATE"
+            f"{resource!r}: row count {row_count!r} is not a number of rows",
+            "give the cursor's rowcount after the UPDATE",
         )
     if row_count == 0:
         raise FencedError(

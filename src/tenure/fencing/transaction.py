@@ -26,7 +26,9 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
     """
     promises = lease._backend.promises
     if not promises.fence_in_transaction:
-        raise UsageError(f"fence does not work on {promises.store}", "keep the leases in this database, or use fenced_sql")
+        raise UsageError(
+            f"fence does not work on {promises.store}", "keep the leases in this database, or use fenced_sql"
+        )
     # Names and namespaces have no quotes. A token of 0 makes the server abort the transaction of a holder that knows of its loss.
     token = lease.token if lease.remaining() else 0
     sql = f"SELECT tenure_fence('{lease.name}', {token}, '{promises.namespace}', {round(lease.lease_time * 1000)})"
@@ -37,8 +39,15 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
             raise fenced_error("fence", "", lease.name, lease.token) from error
         raise
     # The first form is asyncpg's.
-    if not (driver.is_in_transaction() if hasattr(driver, "is_in_transaction") else driver.info.transaction_status == _IN_TRANSACTION):
-        raise UsageError("fence protects nothing outside a transaction", "begin one first, as with atomic() or connection.transaction()")
+    if not (
+        driver.is_in_transaction()
+        if hasattr(driver, "is_in_transaction")
+        else driver.info.transaction_status == _IN_TRANSACTION
+    ):
+        raise UsageError(
+            "fence protects nothing outside a transaction",
+            "begin one first, as with atomic() or connection.transaction()",
+        )
 
 
 def _execute(connection: Any, sql: str) -> Any:

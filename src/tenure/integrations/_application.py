@@ -139,7 +139,9 @@ class Application(ABC):
             elector, zone = kind(self.coordinator, self._options(lease_time)), timezone or self._timezone()
 
             def make() -> Any:
-                schedule: Any = leader_scheduled(elector, name, every=every, cron=cron, timezone=zone, jitter=jitter, catch_up=catch_up)
+                schedule: Any = leader_scheduled(
+                    elector, name, every=every, cron=cron, timezone=zone, jitter=jitter, catch_up=catch_up
+                )
                 return schedule(self._wrapped(function))
 
             # A bad argument is reported here. Each start makes a schedule of its own.
@@ -173,7 +175,9 @@ class Application(ABC):
                 _check_parameters(name, function, (), "an async def takes none: it is cancelled at the end")
             else:
                 check_sync(function)
-                _check_parameters(name, function, (threading.Event(),), "write def work(stop), and loop with: while not stop.wait(1)")
+                _check_parameters(
+                    name, function, (threading.Event(),), "write def work(stop), and loop with: while not stop.wait(1)"
+                )
                 wrapped = on_a_thread(name, wrapped)
             leader = Leader(name, wrapped, self._options(lease_time))
             self._declare(name)
@@ -188,7 +192,9 @@ class Application(ABC):
 
     def _declare(self, name: str) -> None:
         if self._runs:
-            raise UsageError(f"{name!r} is declared after the work has started, so it would never run", "import its module earlier")
+            raise UsageError(
+                f"{name!r} is declared after the work has started, so it would never run", "import its module earlier"
+            )
         if name in self._names:
             raise UsageError(f"{name!r} is declared twice", "give each job, schedule and leader a name of its own")
         self._names.append(name)

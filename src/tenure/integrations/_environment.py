@@ -22,7 +22,9 @@ KEYS: Final = ("NAMESPACE", *(option.dest.upper() for option in CLIENT if not op
 def checked(settings: object) -> dict[str, Any]:
     """Return the settings that are set. Raises UsageError for an unknown one."""
     if not isinstance(settings, Mapping):
-        raise UsageError(f"TENURE is {type(settings).__name__}", 'give a dictionary, such as {"CONNECT": "sqlite:///tenure.db"}')
+        raise UsageError(
+            f"TENURE is {type(settings).__name__}", 'give a dictionary, such as {"CONNECT": "sqlite:///tenure.db"}'
+        )
     for key in settings:
         if key not in KEYS:
             raise UsageError(f"TENURE has the unknown key {key!r}", f"use {', '.join(KEYS)}")
@@ -35,7 +37,9 @@ def target_of(settings: Settings) -> Any:
 
 
 def _variables(settings: Settings) -> dict[str, str]:
-    texts = {key: ",".join(value) if isinstance(value, (list, tuple)) else value for key, value in checked(settings).items()}
+    texts = {
+        key: ",".join(value) if isinstance(value, (list, tuple)) else value for key, value in checked(settings).items()
+    }
     return {f"TENURE_{key}": str(value) for key, value in texts.items() if key != "NAMESPACE" and not callable(value)}
 
 
@@ -47,10 +51,15 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
     """
     target = target_of(settings)
     if not target:
-        raise UsageError(f"{CONNECT.variable} is not set", "set it to your store's URL, to raft nodes, or to sqlite:///tenure.db for a try")
+        raise UsageError(
+            f"{CONNECT.variable} is not set",
+            "set it to your store's URL, to raft nodes, or to sqlite:///tenure.db for a try",
+        )
     if callable(target):
         if settings.get("NAMESPACE"):
-            raise UsageError("a namespace cannot apply to a function that opens the coordinator", "give it to tenure.connect there")
+            raise UsageError(
+                "a namespace cannot apply to a function that opens the coordinator", "give it to tenure.connect there"
+            )
         opened = target()
         if not isinstance(opened, Coordinator):
             if inspect.iscoroutine(opened):
@@ -80,7 +89,9 @@ def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
 
     variables, url, namespace = _variables(settings), target_of(settings), settings.get("NAMESPACE")
     if namespace and lookup.is_url(url):
-        variables[CONNECT.variable] = f"{url}{'&' if '?' in url else '?'}namespace={lookup.find(url, namespace).namespace}"
+        variables[CONNECT.variable] = (
+            f"{url}{'&' if '?' in url else '?'}namespace={lookup.find(url, namespace).namespace}"
+        )
     before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
     try:

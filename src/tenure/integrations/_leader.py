@@ -90,7 +90,9 @@ def on_a_thread(name: str, function: Callable[[threading.Event], object]) -> Cal
         within = contextvars.copy_context().run(context.under_blocking_lease, lease)
         # Not through the event loop, which the application may block.
         disarm = lease.lost.on_set(stop.set)
-        running = asyncio.create_task(run_in_pool(background().latches, functools.partial(within.run, call, stop, errors)))
+        running = asyncio.create_task(
+            run_in_pool(background().latches, functools.partial(within.run, call, stop, errors))
+        )
         try:
             await asyncio.wait({running})
         finally:

@@ -76,7 +76,9 @@ class Listing:
         name = self._prefix + name
         return Control.read(name, without_loop(self._store.get(control_key(name)))).paused
 
-    def note(self, name: str, due: datetime, began: datetime, ended: datetime, outcome: Outcome, error: BaseException | None) -> None:
+    def note(
+        self, name: str, due: datetime, began: datetime, ended: datetime, outcome: Outcome, error: BaseException | None
+    ) -> None:
         """Add a run to the history, soon."""
         self._notes.append(_Note(self._prefix + name, ms_of(due), ms_of(began), ms_of(ended), outcome, error))
 
@@ -115,13 +117,21 @@ class Listing:
                 work()
         except Exception as error:
             if not self._coordinator.closed:
-                log.info("job.retry name=%s error=%s", self._owner, error, exc_info=None if isinstance(error, CoordinationError) else error)
+                log.info(
+                    "job.retry name=%s error=%s",
+                    self._owner,
+                    error,
+                    exc_info=None if isinstance(error, CoordinationError) else error,
+                )
 
     def _look(self, lease: Lease) -> None:
         if (listed := self._times) is None:
             found = [about for _, about in without_loop(self._store.all(About, PREFIX))]
             listed = self._times = {about.name: about.times for about in found if about.owner == self._owner}
-        entries = {self._prefix + entry.name: entry for entry in self._entries([name.removeprefix(self._prefix) for name in listed])}
+        entries = {
+            self._prefix + entry.name: entry
+            for entry in self._entries([name.removeprefix(self._prefix) for name in listed])
+        }
         for name in listed.keys() - entries.keys():
             self._forget(name)
             del listed[name]
@@ -147,7 +157,9 @@ class Listing:
     def _follow(self, name: str, requested_ms: int, run: Callable[[], object], lease: Lease) -> None:
         """Write down that the request is followed, and then run. So it runs at most once."""
         lease.check()
-        if requested_ms and self._change(name, lambda before: replace(before, followed_ms=max(requested_ms, before.followed_ms or 0))):
+        if requested_ms and self._change(
+            name, lambda before: replace(before, followed_ms=max(requested_ms, before.followed_ms or 0))
+        ):
             run()
 
     def _forget(self, name: str) -> None:
@@ -179,5 +191,7 @@ class Listing:
         before = replace(before, followed_ms=before.followed_ms or 0)
         if (after := change(before)) == before:
             return False
-        self._coordinator.records.put(log_key(name), after.encode(), expected_version=record.version if record else 0, timeout=TIMEOUT_S)
+        self._coordinator.records.put(
+            log_key(name), after.encode(), expected_version=record.version if record else 0, timeout=TIMEOUT_S
+        )
         return True

@@ -47,7 +47,9 @@ class RunClaims:
         self._unused: dict[str, Claim] = {}
         self._writing = threading.Lock()
 
-    def claim(self, job: Any, store: str, now: datetime, lease: Lease, added: float | None, *, paused: bool = False) -> Claim:
+    def claim(
+        self, job: Any, store: str, now: datetime, lease: Lease, added: float | None, *, paused: bool = False
+    ) -> Claim:
         """Claim the due runs of a job. Raises CoordinationError if the record may not have been written.
 
         Args:
@@ -77,7 +79,9 @@ class RunClaims:
                     self._unused.pop(key, None)
                 else:
                     self._unused[key] = claim
-                self._records.put(key, f"{times[-1].timestamp()} {now.timestamp()}".encode(), lease=lease, timeout=TIMEOUT_S)
+                self._records.put(
+                    key, f"{times[-1].timestamp()} {now.timestamp()}".encode(), lease=lease, timeout=TIMEOUT_S
+                )
         return claim
 
     def use(self, claim: Claim) -> bool:

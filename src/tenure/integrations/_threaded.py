@@ -34,7 +34,9 @@ class _Runner:
                 return
             began: concurrent.futures.Future[None] = concurrent.futures.Future()
             self._stop = concurrent.futures.Future()
-            thread = threading.Thread(target=lambda: asyncio.run(self._run(began)), name="tenure application", daemon=True)
+            thread = threading.Thread(
+                target=lambda: asyncio.run(self._run(began)), name="tenure application", daemon=True
+            )
             thread.start()
             began.result()
             self._thread = thread
@@ -94,7 +96,10 @@ class ThreadedApplication(Application):
         if words[1:]:
             raise UsageError(f"{prog} work takes no arguments", "it does this application's work until TERM or Ctrl-C")
         if not self._names:
-            raise UsageError("this application has no job, schedule or leader", "declare one in a module that it imports at its start")
+            raise UsageError(
+                "this application has no job, schedule or leader",
+                "declare one in a module that it imports at its start",
+            )
         check(self._settings())
         sys.stderr.write(f"tenure: working on {', '.join(self._names)}\n")
         serve(self._runners.get())

@@ -17,9 +17,14 @@ def in_each_worker(start: Callable[[], object]) -> None:
 
     A thread of the master may hold a lock while the master forks. The worker would wait for that lock for ever.
     """
-    for module, kind, function in (("gunicorn.app.base", "BaseApplication", "wsgi"), ("gunicorn.arbiter", "Arbiter", "spawn_worker")):
+    for module, kind, function in (
+        ("gunicorn.app.base", "BaseApplication", "wsgi"),
+        ("gunicorn.arbiter", "Arbiter", "spawn_worker"),
+    ):
         if module in sys.modules and not hasattr(getattr(sys.modules[module], kind, None), function):
-            raise UsageError("tenure does not know this release of gunicorn", "update tenure, or install an older gunicorn")
+            raise UsageError(
+                "tenure does not know this release of gunicorn", "update tenure, or install an older gunicorn"
+            )
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
         _after_fork_of_uwsgi(uwsgi, start)
@@ -68,4 +73,7 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
 def _caller(module: str, function: str) -> FrameType | None:
     """The frame of that function, if it is among the callers. gunicorn does not say otherwise which of its processes this is."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    return next((frame for frame in frames if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module), None)
+    return next(
+        (frame for frame in frames if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module),
+        None,
+    )

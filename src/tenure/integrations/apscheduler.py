@@ -80,7 +80,9 @@ class _LeaderMixin(BaseScheduler):
     ) -> None:
         arguments.name(leader_name, "leader_name")
         if not hasattr(BaseScheduler, "_process_jobs"):
-            raise UsageError("tenure does not know this release of APScheduler", "update tenure, or install an older APScheduler 3")
+            raise UsageError(
+                "tenure does not know this release of APScheduler", "update tenure, or install an older APScheduler 3"
+            )
         self._coordinator = coordinator = coordinator or connect_as_configured(django_settings())
         self._leader_name = leader_name
         # The latch checks the options.
@@ -142,7 +144,9 @@ class _LeaderMixin(BaseScheduler):
 
     def _note_run(self, event: Any) -> None:
         name, due, error = _listed(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
-        self._listing.note(name, due, due, datetime.now(timezone.utc), "completed" if error is None else "failed", error)
+        self._listing.note(
+            name, due, due, datetime.now(timezone.utc), "completed" if error is None else "failed", error
+        )
 
     def _note_removal(self, event: Any) -> None:
         self._periodic.discard(_listed(event.jobstore, event.job_id))
@@ -152,7 +156,9 @@ class _LeaderMixin(BaseScheduler):
             job = self._look_up(name)
             if job is not None and not isinstance(job.trigger, DateTrigger):
                 executor = self._executors.get(job.executor)
-                free = executor is not None and self.is_leader and executor._instances.get(job.id, 0) < job.max_instances
+                free = (
+                    executor is not None and self.is_leader and executor._instances.get(job.id, 0) < job.max_instances
+                )
                 yield Entry(name, str(job.trigger), job.next_run_time, partial(self._run_now, job) if free else None)
 
     def _look_up(self, name: str) -> Any:
@@ -191,7 +197,9 @@ class _LeaderMixin(BaseScheduler):
             if self.state != STATE_RUNNING or getattr(threading, "_SHUTTING_DOWN", False):
                 self._leave()
             elif self._latch is None:
-                latch = LeaderLatch(self._coordinator, self._leader_options, on_elected=self._wake, on_lost=self._finish)
+                latch = LeaderLatch(
+                    self._coordinator, self._leader_options, on_elected=self._wake, on_lost=self._finish
+                )
                 latch.start(self._leader_name)
                 self._latch = latch
             return self._lease()
@@ -212,7 +220,9 @@ class _LeaderMixin(BaseScheduler):
 
     def _busy(self) -> bool:
         # An executor counts a job only after it has started it.
-        return self._in_round or any(any(executor._instances.copy().values()) for executor in self._executors.copy().values())
+        return self._in_round or any(
+            any(executor._instances.copy().values()) for executor in self._executors.copy().values()
+        )
 
     def _wake(self, cause: object) -> None:
         # An asyncio scheduler that has just stopped has no loop, or a closed one.
@@ -277,7 +287,9 @@ class _LeaderMixin(BaseScheduler):
         if abs(now - self._swept) > SWEEP_S and self._lease() is lease:
             self._swept = now
             with suppress(RuntimeError):
-                threading.Thread(target=self._claims.sweep, args=(now - SWEEP_S, lease), name="tenure-sweep", daemon=True).start()
+                threading.Thread(
+                    target=self._claims.sweep, args=(now - SWEEP_S, lease), name="tenure-sweep", daemon=True
+                ).start()
 
 
 class _View:
@@ -453,7 +465,9 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         for alias, store in self._jobstores.copy().items():
             try:
                 with self._jobstores_lock:
-                    jobs = [copy_of(job) for job in store.get_due_jobs(now)] if lease is not None and self.running else []
+                    jobs = (
+                        [copy_of(job) for job in store.get_due_jobs(now)] if lease is not None and self.running else []
+                    )
                 for job in jobs:
                     if lease is not None and self._lease() is lease:
                         claims[alias, job.id] = self._claim(job, alias, now, lease)

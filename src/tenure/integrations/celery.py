@@ -116,11 +116,16 @@ class Scheduler(beat.Scheduler):
         conf = self.app.conf
         if self._coordinator is None:
             self._coordinator = connect_as_configured(
-                {**django_settings(), **checked({"CONNECT": conf.get("tenure_connect"), "SECRET_FILE": conf.get("tenure_secret_file")})}
+                {
+                    **django_settings(),
+                    **checked({"CONNECT": conf.get("tenure_connect"), "SECRET_FILE": conf.get("tenure_secret_file")}),
+                }
             )
         if self._listing is None:
             self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)
-        latch = LeaderLatch(self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S)))
+        latch = LeaderLatch(
+            self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S))
+        )
         self._reach_broker()
         # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
         _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
@@ -140,7 +145,9 @@ class Scheduler(beat.Scheduler):
         """Try each address of the broker once. Only a new connection shows, before a task is sent, that the broker is gone."""
         try:
             with self.app.connection_for_write() as connection:
-                connection.ensure_connection(max_retries=len(connection.alt), interval_start=0, interval_step=0, interval_max=0)
+                connection.ensure_connection(
+                    max_retries=len(connection.alt), interval_start=0, interval_step=0, interval_max=0
+                )
         except Exception as error:
             raise _NoBroker from error
 
@@ -234,7 +241,9 @@ class Scheduler(beat.Scheduler):
             raise
         finally:
             if self._listing is not None:
-                self._listing.note(entry.name, began, began, datetime.now(timezone.utc), "failed" if failure else "sent", failure)
+                self._listing.note(
+                    entry.name, began, began, datetime.now(timezone.utc), "failed" if failure else "sent", failure
+                )
 
     def _entries(self, listed: list[str]) -> Iterator[Entry]:
         for entry in list(self.schedule.values()):
@@ -242,7 +251,9 @@ class Scheduler(beat.Scheduler):
             # A schedule of the user's need not have an estimate.
             with suppress(Exception):
                 next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
-            yield Entry(entry.name, repr(entry.schedule).strip("<>"), next_run, partial(self._send, entry, advance=False))
+            yield Entry(
+                entry.name, repr(entry.schedule).strip("<>"), next_run, partial(self._send, entry, advance=False)
+            )
 
     @property
     def _records(self) -> Records:

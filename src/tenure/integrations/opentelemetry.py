@@ -31,7 +31,11 @@ class TracingListener(ElectionListener):
 
     def on_elected(self, event: ElectionEvent) -> None:
         if event.token is not None:
-            about: dict[str, str | int] = {"tenure.name": event.name, "tenure.token": event.token, "tenure.slot": event.slot or 0}
+            about: dict[str, str | int] = {
+                "tenure.name": event.name,
+                "tenure.token": event.token,
+                "tenure.slot": event.slot or 0,
+            }
             self._open[event.run_id] = self._tracer.start_span("lead", attributes=about)
 
     def on_action_failed(self, event: ElectionEvent) -> None:
@@ -64,12 +68,17 @@ class OpenTelemetryMetrics(Metrics):
         names: which names the attribute ``name`` shows, as for ``tenure.observe.metrics.PrometheusMetrics``.
     """
 
-    def __init__(self, provider: metrics.MeterProvider | None = None, *, names: Names | Collection[str] = "omit") -> None:
+    def __init__(
+        self, provider: metrics.MeterProvider | None = None, *, names: Names | Collection[str] = "omit"
+    ) -> None:
         meter = metrics.get_meter("tenure", meter_provider=provider)
         self._labels = LabelPolicy(names)
-        self._counters = {metric: meter.create_counter(f"tenure.{metric}", description=says) for metric, (_, says) in COUNTERS.items()}
+        self._counters = {
+            metric: meter.create_counter(f"tenure.{metric}", description=says) for metric, (_, says) in COUNTERS.items()
+        }
         self._histograms = {
-            metric: meter.create_histogram(f"tenure.{metric}", unit="s", description=says) for metric, (_, says) in HISTOGRAMS.items()
+            metric: meter.create_histogram(f"tenure.{metric}", unit="s", description=says)
+            for metric, (_, says) in HISTOGRAMS.items()
         }
 
     def count(self, metric: str, labels: Mapping[str, str], amount: int) -> None:

@@ -39,7 +39,11 @@ class Tenure(Application):
     """
 
     def __init__(
-        self, target: str | Callable[[], Coordinator] | None = None, *, namespace: str | None = None, url: str | None = None
+        self,
+        target: str | Callable[[], Coordinator] | None = None,
+        *,
+        namespace: str | None = None,
+        url: str | None = None,
     ) -> None:
         if target is not None and not isinstance(target, str) and (not callable(target) or hasattr(target, "router")):
             hint = "give a URL or a function that opens a coordinator, and write FastAPI(lifespan=jobs.lifespan)"
@@ -101,7 +105,9 @@ class Tenure(Application):
         async def guard(request: HTTPConnection) -> AsyncLease:
             self._check_running()
             if name not in self._leaders:
-                raise UsageError(f"this application does not lead {name!r}", f"declare a function with leader({name!r})")
+                raise UsageError(
+                    f"this application does not lead {name!r}", f"declare a function with leader({name!r})"
+                )
             if (lease := self._leaders[name].lease) is not None:
                 return lease
             if redirect and (url := await self._leader_url(name)) is not None:

@@ -95,14 +95,25 @@ def job_async(
 
 
 def _decorator(
-    kind: Any, coordinator: object, name: str, times: tuple[Any, ...], each: Any, resources: Iterable[str], version: int, options: object
+    kind: Any,
+    coordinator: object,
+    name: str,
+    times: tuple[Any, ...],
+    each: Any,
+    resources: Iterable[str],
+    version: int,
+    options: object,
 ) -> Callable[[Callable[..., Any]], Any]:
     if not isinstance(coordinator, (Coordinator, AsyncCoordinator)):
-        raise UsageError(f"the coordinator of a job is {type(coordinator).__name__}", "give what tenure.connect returns")
+        raise UsageError(
+            f"the coordinator of a job is {type(coordinator).__name__}", "give what tenure.connect returns"
+        )
     if not isinstance(options, JobOptions):
         raise UsageError(f"options is {type(options).__name__}", "give a tenure.JobOptions")
     if each is not None and not callable(each):
-        raise UsageError(f"each is {type(each).__name__}", "give a function (run, after) that returns the next page of items")
+        raise UsageError(
+            f"each is {type(each).__name__}", "give a function (run, after) that returns the next page of items"
+        )
     if isinstance(resources, (str, bytes)) or not isinstance(resources, Iterable):
         raise UsageError(f"resources is {type(resources).__name__}", 'give a list of names, such as ["invoices"]')
     names = {arguments.name(resource, "resource").decode() for resource in resources}
@@ -116,10 +127,16 @@ def _decorator(
 
     def decorate(function: Callable[..., Any]) -> Any:
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise UsageError(f"job {name!r} needs a function that does its work when it is called", "for a loop, give each=")
+            raise UsageError(
+                f"job {name!r} needs a function that does its work when it is called", "for a loop, give each="
+            )
         if kind is Job and any(map(inspect.iscoroutinefunction, (function, each))):
             raise UsageError(f"job {name!r} was given a coroutine function", "use tenure.aio.job for it")
-        if kind is AsyncJob and inspect.isfunction(function) and not any(map(_may_await, (function, inspect.unwrap(function)))):
+        if (
+            kind is AsyncJob
+            and inspect.isfunction(function)
+            and not any(map(_may_await, (function, inspect.unwrap(function))))
+        ):
             raise UsageError(f"job {name!r} was given a plain function", "write it as async def, or use tenure.job")
         return kind(Definition(ledger, function, each, shared, checked, options, zone), plan, names)
 

@@ -56,7 +56,10 @@ class Finder:
         ready = [run for run, at in found if not at]
         draws = bytes(len(ready)) if self._job.shared else entropy(len(ready))
         # A run on request may pass a pause, and a running one may have lost its process.
-        order = sorted(range(len(ready)), key=lambda n: (ready[n].despite is None, ready[n].state != "running", n // SHUFFLED, draws[n]))
+        order = sorted(
+            range(len(ready)),
+            key=lambda n: (ready[n].despite is None, ready[n].state != "running", n // SHUFFLED, draws[n]),
+        )
         with self._lock:
             self._ready = deque(ready[n].id for n in order)
             self._later = {run.id: at for run, at in found if at}

@@ -48,7 +48,9 @@ class JobOptions:
             raise UsageError(f"at_once={self.at_once!r} is out of range", f"give 1 to {AT_ONCE_MAX} runs")
         pair = isinstance(self.backoff, (tuple, list)) and len(self.backoff) == 2
         if not pair or seconds(self.backoff[0], "backoff") > seconds(self.backoff[1], "backoff"):
-            raise UsageError(f"backoff={self.backoff!r} is not a first and a longest pause", "give seconds, such as (1, 3600)")
+            raise UsageError(
+                f"backoff={self.backoff!r} is not a first and a longest pause", "give seconds, such as (1, 3600)"
+            )
         arguments.duration_ms(self.keep, "keep", 1000, YEARS_MS)
         arguments.duration_ms(self.poll, "poll", 1, 3_600_000)
         arguments.lease_ms(self.lease_time)

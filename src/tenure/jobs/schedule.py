@@ -189,7 +189,11 @@ class ScheduleBase(ABC):
 
     def _requested(self, record: Record | None, control: Record | None) -> bool:
         wanted = Control.read(self._full_name, control)
-        return control is not None and control.version != self._void and wanted.requests(self._full_name, self._newest(record))
+        return (
+            control is not None
+            and control.version != self._void
+            and wanted.requests(self._full_name, self._newest(record))
+        )
 
     def _due(self, record: Record | None, control: Record | None, lease: context.AnyLease | None = None) -> int | None:
         """Return the time to run for, or None. ``lease``: the one to run under, if it is there already."""
@@ -269,7 +273,9 @@ class ScheduleBase(ABC):
             log.error("schedule.failed name=%s token=%d", self._full_name, result.token, exc_info=result.cause)
         elif isinstance(result, LeaseLost):
             reason, cause = result.reason, result.cause
-            log.warning("schedule.lost name=%s token=%d reason=%s cause=%r", self._full_name, result.token, reason, cause)
+            log.warning(
+                "schedule.lost name=%s token=%d reason=%s cause=%r", self._full_name, result.token, reason, cause
+            )
         if self._begun:
             self._plan.ran(self._now_ms())
         elif isinstance(result, LeaseLost):
@@ -305,9 +311,13 @@ class ScheduleBase(ABC):
         found: Record | None = await settled(self._coordinator.records.get(key, timeout=timeout))
         return found
 
-    async def _put(self, log: RunLog, lease: context.AnyLease, over: Record | None, timeout: float | None = None) -> Record:
+    async def _put(
+        self, log: RunLog, lease: context.AnyLease, over: Record | None, timeout: float | None = None
+    ) -> Record:
         put, expected = self._coordinator.records.put, 0 if over is None else over.version
-        written: Record = await settled(put(self._key, log.encode(), lease=lease, expected_version=expected, timeout=timeout))
+        written: Record = await settled(
+            put(self._key, log.encode(), lease=lease, expected_version=expected, timeout=timeout)
+        )
         return written
 
     async def _look(self) -> None:
@@ -371,7 +381,9 @@ class ScheduleBase(ABC):
     async def _end(self, log: RunLog, lease: context.AnyLease, written: Record, error: Exception | None) -> None:
         # For people only, so a failure changes nothing.
         with contextlib.suppress(CoordinationError):
-            await self._put(log.end(self._now_ms(), "completed" if error is None else "failed", error), lease, written, ASIDE_S)
+            await self._put(
+                log.end(self._now_ms(), "completed" if error is None else "failed", error), lease, written, ASIDE_S
+            )
 
 
 class Schedule(ScheduleBase):
@@ -514,7 +526,12 @@ class AsyncSchedule(ScheduleBase):
         run: Run[bool] = await self._elector._run(self._name, self._tick, (), {})
         if run.lease is None:
             await find_holder(run, self._elector._aio)
-        if self._begun and run.given_up is None and not run.cancelled_on_loss and isinstance(run.error, asyncio.CancelledError):
+        if (
+            self._begun
+            and run.given_up is None
+            and not run.cancelled_on_loss
+            and isinstance(run.error, asyncio.CancelledError)
+        ):
             run.failed(_failure(run.error))
         return run.result()
 

@@ -47,7 +47,9 @@ def key_of(claim: Claim, step: str, new_keys: int) -> str:
     run = claim.run
     text = dumps([claim.ledger.name, run.parent or run.id, run.item, step, new_keys])
     digits = sha1(_KEY_SPACE + text.encode(), usedforsecurity=False).hexdigest()
-    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{'89ab'[int(digits[16], 16) % 4]}{digits[17:20]}-{digits[20:32]}"
+    return (
+        f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{'89ab'[int(digits[16], 16) % 4]}{digits[17:20]}-{digits[20:32]}"
+    )
 
 
 async def follow_verdicts(claim: Claim, ruling: Verdict | None = None) -> bool:
@@ -91,7 +93,9 @@ class Steps:
         self.unawaited: list[str] = []
         self._asked: set[str] = set()
 
-    async def step(self, name: str, do: Callable[[str], Any], key_lasts: object, lookup: Any, repeat_after: object) -> Any:
+    async def step(
+        self, name: str, do: Callable[[str], Any], key_lasts: object, lookup: Any, repeat_after: object
+    ) -> Any:
         if name in self.unawaited:
             self.unawaited.remove(name)
         if self.halt is None and self.busy:
@@ -122,7 +126,9 @@ class Steps:
         finally:
             self.busy = False
 
-    def _checked(self, name: object, do: object, key_lasts: object, lookup: object, repeat_after: object) -> tuple[float, float | None]:
+    def _checked(
+        self, name: object, do: object, key_lasts: object, lookup: object, repeat_after: object
+    ) -> tuple[float, float | None]:
         job = self.claim.job
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise Halt("failed", f"the name of a step must be a text of 1 to {STEP_NAME_MAX} characters")
@@ -132,7 +138,9 @@ class Steps:
         if not callable(do) or not (lookup is None or callable(lookup)):
             raise Halt("failed", f"step {name!r} needs functions that take the key, such as lambda key: charge(key)")
         if repeat_after is not None and lookup is None:
-            raise Halt("failed", f"step {name!r} has repeat_after without lookup: to repeat blindly, give key_lasts=math.inf")
+            raise Halt(
+                "failed", f"step {name!r} has repeat_after without lookup: to repeat blindly, give key_lasts=math.inf"
+            )
         try:
             lasts = YEARS_MS if key_lasts == math.inf else seconds(key_lasts, "key_lasts")
             patience = None if repeat_after is None else seconds(repeat_after, "repeat_after")
@@ -141,7 +149,9 @@ class Steps:
         promises = job.ledger.coordinator.promises
         if not lasts and promises.records == "may_go_back" and not job.options.accept_lost_writes:
             hint = "give the job options=tenure.JobOptions(accept_lost_writes=True), or give key_lasts if the service knows keys"
-            raise Halt("failed", f"step {name!r} could happen twice, because {promises.store} may forget a write: {hint}")
+            raise Halt(
+                "failed", f"step {name!r} could happen twice, because {promises.store} may forget a write: {hint}"
+            )
         return lasts, patience
 
     async def _settle(self, name: str, step: Step, lasts: float, lookup: Any, patience: float | None) -> None:
@@ -157,7 +167,11 @@ class Steps:
             step.finish(_done(found, now))
         elif patience is None or found is not None:
             # False or an empty list may mean "not found", or be the result.
-            why += ", and its lookup finds nothing" if found is None else f", and its lookup gave {found!r}: return None for 'not found'"
+            why += (
+                ", and its lookup finds nothing"
+                if found is None
+                else f", and its lookup gave {found!r}: return None for 'not found'"
+            )
             first, longest = map(seconds, claim.job.options.backoff)
             raise Halt("in_doubt", why, now + max(claim.job.poll, first, min(now - noticed, longest)))
         elif now < noticed + patience:
@@ -176,10 +190,18 @@ class Steps:
         if name not in run.steps:
             skipped = [other for other, step in run.steps.items() if step.done and step.version != claim.job.version]
             if skipped := [other for other in skipped if other not in self._asked]:
-                raise Halt("failed", f"step {name!r} is new, and another version has done {skipped[0]!r}: keep the old name of a step")
+                raise Halt(
+                    "failed",
+                    f"step {name!r} is new, and another version has done {skipped[0]!r}: keep the old name of a step",
+                )
         step = run.steps.get(name) or Step(key_of(claim, name, 0), claim.job.version)
-        if len({*run.steps, name}) > STEPS_MAX or len(encode(run)) + RESULT_MAX_BYTES + SPARE_BYTES > RECORD_VALUE_MAX_BYTES:
-            raise Halt("failed", f"the run's record has no room for step {name!r}: use each=, or return less from the steps")
+        if (
+            len({*run.steps, name}) > STEPS_MAX
+            or len(encode(run)) + RESULT_MAX_BYTES + SPARE_BYTES > RECORD_VALUE_MAX_BYTES
+        ):
+            raise Halt(
+                "failed", f"the run's record has no room for step {name!r}: use each=, or return less from the steps"
+            )
         run.steps[name] = step
         return step
 
@@ -191,7 +213,11 @@ class Steps:
         if len(step.intents) >= INTENTS_KEPT:
             # One entry stands for the oldest calls. No sender has its token, so no sender can settle it.
             step.intents[:2] = [replace(step.intents[0], token=-abs(step.intents[1].token))]
-        step.key_lasts, step.noticed, step.version = min(lasts, step.key_lasts) if step.intents else lasts, None, claim.job.version
+        step.key_lasts, step.noticed, step.version = (
+            min(lasts, step.key_lasts) if step.intents else lasts,
+            None,
+            claim.job.version,
+        )
         step.intents.append(intent)
         claim.run.state = "running"
         call = _Call(claim, name, step, intent)
@@ -222,7 +248,9 @@ class _Call:
         self._claim, self._ledger, self._intent = claim, claim.ledger, intent
         self._repeats = len(step.intents) > 1
         self._key_ends = step.intents[0].sent + step.key_lasts if step.key_lasts else math.inf
-        self._suspect = Suspect(claim.ledger.name, claim.run.id, name, step.key, intent.token, intent.node_id, intent.sent)
+        self._suspect = Suspect(
+            claim.ledger.name, claim.run.id, name, step.key, intent.token, intent.node_id, intent.sent
+        )
 
     async def record(self, verdict: Verdict) -> None:
         """Write the outcome into the run's record, or else hand it in as a verdict."""

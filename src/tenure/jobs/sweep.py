@@ -45,7 +45,9 @@ async def sweep(job: Definition) -> None:
     # Twice: a loop may set an item aside and end during one listing.
     runs = [*await ledger.open_runs(), *await ledger.open_runs()] if markers or verdicts else []
     births, ids = {run.birth for run in runs}, {run.id for run in runs}
-    scheduled = sorted((each for each in markers if each.due_ms is not None and each.parent is None), key=lambda each: each.due_ms or 0)
+    scheduled = sorted(
+        (each for each in markers if each.due_ms is not None and each.parent is None), key=lambda each: each.due_ms or 0
+    )
     others = [each for each in markers if (each.due_ms is None or each.parent is not None) and each.at < before]
     for marker in (*scheduled[:-RUNS_KEPT], *others):
         if job.stopping.is_set():

@@ -42,7 +42,9 @@ async def leases_of(job: Definition, id: str, wait_time: float = 0.0) -> AsyncIt
     held: list[Any] = []
     try:
         if job.shared and coordinator.promises.acquire_all:
-            held += sorted(await settled(coordinator.acquire_all(names, **terms)) or (), key=lambda lease: names.index(lease.name))
+            held += sorted(
+                await settled(coordinator.acquire_all(names, **terms)) or (), key=lambda lease: names.index(lease.name)
+            )
         else:
             # All jobs take their shared names in the same order, and nobody waits for long.
             while len(held) < len(names) and (lease := await settled(coordinator.acquire(names[len(held)], **terms))):
@@ -108,7 +110,11 @@ async def _try(claim: Claim) -> None:
     if (ready := ready_at(job, run)) is None or ready > ledger.now():
         return
     # A try counts before it begins, so a run that kills its process fails in the end.
-    spent = Halt("waiting", "its process died, or lost the lease, in its last try") if run.tries >= job.options.tries else None
+    spent = (
+        Halt("waiting", "its process died, or lost the lease, in its last try")
+        if run.tries >= job.options.tries
+        else None
+    )
     if run.state == "running":
         run.note_failure(ledger.now(), "its process died, or lost the lease")
     # While a run only looks again, a person can still answer.
@@ -182,7 +188,10 @@ async def _loop(claim: Claim, spent: Halt | None) -> Halt | None:
         if run.aside is not None:
             found = await create_under(job, replace(run.aside, args=run.args), claim.lease)
             if found is not None and found.birth != run.birth:
-                return Halt("failed", f"an item cannot be set aside, because another run is open as {found.id!r}: retry after that one")
+                return Halt(
+                    "failed",
+                    f"an item cannot be set aside, because another run is open as {found.id!r}: retry after that one",
+                )
             run.aside = None
             if run.misses % MISSES_MAX == 0:
                 wake = claim.ledger.now() + pause_after(job.options, run.misses // MISSES_MAX)
@@ -213,9 +222,14 @@ async def _page(claim: Claim) -> deque[Any]:
 
 def _checked(item: Any, after: Any) -> Item:
     if type(item) not in (int, str) or len(str(item)) > ID_MAX_CHARACTERS:
-        raise Halt("failed", f"each= returned a {type(item).__name__}: an item is an int, or a str of up to {ID_MAX_CHARACTERS} characters")
+        raise Halt(
+            "failed",
+            f"each= returned a {type(item).__name__}: an item is an int, or a str of up to {ID_MAX_CHARACTERS} characters",
+        )
     if after is not None and (type(item) is not type(after) or item <= after):
-        raise Halt("failed", f"each= returned {item!r} after {after!r}: return only items above `after`, in rising order")
+        raise Halt(
+            "failed", f"each= returned {item!r} after {after!r}: return only items above `after`, in rising order"
+        )
     checked: Item = item
     return checked
 
@@ -225,7 +239,9 @@ async def _pass_item(claim: Claim, halt: Halt | None) -> None:
     run, ledger = claim.run, claim.ledger
     if halt is not None:
         base = 0 if ledger.coordinator.promises.global_order else claim.lease.token
-        run.aside = replace(run, id=f"{run.id}:{run.item}", parent=run.id, token_base=base, args=[], after=None, misses=0)
+        run.aside = replace(
+            run, id=f"{run.id}:{run.item}", parent=run.id, token_base=base, args=[], after=None, misses=0
+        )
         run.aside.failures = run.aside.items = None
         _apply(claim.job, run.aside, halt)
     run.after, run.item, run.steps, run.tries, run.error = run.item, None, {}, 1, None

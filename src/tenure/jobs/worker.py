@@ -39,7 +39,9 @@ ARGUMENTS_MAX_BYTES: Final = 16_384
 # So many missed times are submitted at a time. The next ones wait until this process has worked on those.
 TIMES_AT_ONCE: Final = 20
 REGISTER_AGAIN_S: Final = 300.0
-TIMES_IN_DOUBT: Final = "the times from {} to {} may have run before a restore or a crash of the store: check, then retry or cancel"
+TIMES_IN_DOUBT: Final = (
+    "the times from {} to {} may have run before a restore or a crash of the store: check, then retry or cancel"
+)
 
 
 class _Times(ScheduleBase):
@@ -171,7 +173,9 @@ class Worker(ABC):
 
     def _begin(self) -> None:
         if self.started or self._job.stopping.is_set():
-            raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
+            raise UsageError(
+                f"job {self.name!r} was started or closed before", "decorate the function again for a new one"
+            )
         if self._times is not None:
             self._times.begin()
         self._started_in = this_process()
@@ -250,7 +254,12 @@ class Worker(ABC):
 
     def _complain(self, error: BaseException) -> None:
         if not self._ledger.coordinator.closed:
-            log.warning("job.retry name=%s error=%s", self.name, error, exc_info=None if isinstance(error, CoordinationError) else error)
+            log.warning(
+                "job.retry name=%s error=%s",
+                self.name,
+                error,
+                exc_info=None if isinstance(error, CoordinationError) else error,
+            )
 
     @property
     def _work_comes_first(self) -> bool:

@@ -59,7 +59,9 @@ class DeliveryQueue(Generic[T]):
             return
         if entries.qsize() >= QUEUED_MAX:
             if self.dropped == 0:
-                log.warning("%s.full queued=%d hint=it is too slow, and new entries are dropped", self._shown, QUEUED_MAX)
+                log.warning(
+                    "%s.full queued=%d hint=it is too slow, and new entries are dropped", self._shown, QUEUED_MAX
+                )
             self.dropped += 1
             return
         entries.put((self, entry))
@@ -87,13 +89,18 @@ class _Feed:
     def __init__(self, shown: str, take: Callable[[list[Any]], object], end: Callable[[], object]) -> None:
         self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
         self.done = threading.Event()
-        self.thread = threading.Thread(target=_serve, args=(self.entries, take, end, self.done), name=f"tenure-{shown}", daemon=True)
+        self.thread = threading.Thread(
+            target=_serve, args=(self.entries, take, end, self.done), name=f"tenure-{shown}", daemon=True
+        )
         self.thread.start()
         weakref.finalize(self, self.entries.put, _Stop()).atexit = False
 
 
 def _serve(
-    queue_: queue.SimpleQueue[Any], take: Callable[[list[Any]], object], end: Callable[[], object], done: threading.Event
+    queue_: queue.SimpleQueue[Any],
+    take: Callable[[list[Any]], object],
+    end: Callable[[], object],
+    done: threading.Event,
 ) -> None:
     # No method: the thread must not keep its queue alive.
     entry = queue_.get()

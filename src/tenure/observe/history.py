@@ -181,7 +181,9 @@ class Overlap:
 
 def takeovers(runs: Iterable[RunRecord]) -> list[Takeover]:
     """Find where a name and slot went from one node to another. Ordered by name, slot and token; no clock is used."""
-    led = sorted((run for run in runs if run.token is not None), key=lambda run: (run.name, run.slot or 0, run.token or 0))
+    led = sorted(
+        (run for run in runs if run.token is not None), key=lambda run: (run.name, run.slot or 0, run.token or 0)
+    )
     return [
         Takeover(before, after)
         for before, after in itertools.pairwise(led)

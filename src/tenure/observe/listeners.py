@@ -107,10 +107,14 @@ def checked(listeners: Iterable[ElectionListener], *more: ElectionListener | Non
     found = (*listeners, *(each for each in more if each is not None))
     for each in found:
         if not isinstance(each, ElectionListener):
-            raise UsageError(f"a listener is {type(each).__name__}", "give a History, a metrics object, or your own ElectionListener")
+            raise UsageError(
+                f"a listener is {type(each).__name__}", "give a History, a metrics object, or your own ElectionListener"
+            )
         for method in METHODS:
             if not callable(getattr(each, method)):
-                raise UsageError(f"{type(each).__name__}.{method} is not a method", "leave it out if you do not need it")
+                raise UsageError(
+                    f"{type(each).__name__}.{method} is not a method", "leave it out if you do not need it"
+                )
             if inspect.iscoroutinefunction(getattr(each, method)):
                 raise UsageError(
                     f"{type(each).__name__}.{method} is a coroutine function, and listeners are called on a thread",

@@ -36,7 +36,24 @@ HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "held_seconds": (("name",), "From the grant to the end of the work."),
 }
 # Latches hold the longest.
-BUCKETS: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 3600.0, 21600.0, 86400.0)
+BUCKETS: Final = (
+    0.001,
+    0.005,
+    0.01,
+    0.05,
+    0.1,
+    0.5,
+    1.0,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+    300.0,
+    1800.0,
+    3600.0,
+    21600.0,
+    86400.0,
+)
 
 
 class Metrics(ElectionListener, ABC):
@@ -160,7 +177,11 @@ class LabelPolicy:
     def __init__(self, names: object) -> None:
         if isinstance(names, str) and names in get_args(Names):
             self._names: str | frozenset[str] = names
-        elif not isinstance(names, str) and isinstance(names, Collection) and all(isinstance(name, str) for name in names):
+        elif (
+            not isinstance(names, str)
+            and isinstance(names, Collection)
+            and all(isinstance(name, str) for name in names)
+        ):
             self._names = frozenset(names)
         else:
             raise UsageError(f"names={names!r} is not known", 'give "omit", "hash", "all" or a collection of names')

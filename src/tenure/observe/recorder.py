@@ -127,7 +127,9 @@ class History(ElectionListener):
 
     def on_ended(self, event: ElectionEvent) -> None:
         # A run that never began was lost before, or cancelled.
-        status = "lost" if event.reason else "cancelled" if event.outcome == "not_started" else cast(Status, event.outcome)
+        status = (
+            "lost" if event.reason else "cancelled" if event.outcome == "not_started" else cast(Status, event.outcome)
+        )
         self._put(replace(_record(event, status), ended_at=event.at, reason=str(event.reason) or None))
 
     def _put(self, record: RunRecord) -> None:

@@ -30,7 +30,9 @@ def _owner() -> object:
     Each of them ends its blocks in reverse order. A thread or a task does not: its generators may take turns.
     """
     frame = sys._getframe(2)
-    if frame.f_globals.get("__name__") == "contextlib" and isinstance(stack := frame.f_locals.get("self"), (ExitStack, AsyncExitStack)):
+    if frame.f_globals.get("__name__") == "contextlib" and isinstance(
+        stack := frame.f_locals.get("self"), (ExitStack, AsyncExitStack)
+    ):
         return stack
     return frame
 

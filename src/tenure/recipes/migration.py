@@ -77,7 +77,12 @@ class _Gate(ABC):
     _elector: Any
 
     def __init__(
-        self, coordinator: AnyCoordinator, options: ElectionOptions = _OPTIONS, *, name: str | None = None, allow_ephemeral: bool = False
+        self,
+        coordinator: AnyCoordinator,
+        options: ElectionOptions = _OPTIONS,
+        *,
+        name: str | None = None,
+        allow_ephemeral: bool = False,
     ) -> None:
         self._open(coordinator, options)
         require_one_leader(self._elector.options, "a migration")
@@ -117,7 +122,8 @@ class _Gate(ABC):
                 await self._call(records.put, key, record_value(lease.node_id), lease=lease)
             elif not await applied():
                 raise CoordinationError(
-                    f"{id!r} ended, and is_applied() still says that it is not done", "let the migration write its marker"
+                    f"{id!r} ended, and is_applied() still says that it is not done",
+                    "let the migration write its marker",
                 )
             return Migrated(id, lease.token, clock() - began)
 
@@ -177,7 +183,9 @@ class MigrationGate(_Gate):
 
     _elector: LeaderElector
 
-    def run(self, id: str, migrate: Callable[[], object], is_applied: Callable[[], bool] | None = None) -> MigrationOutcome:
+    def run(
+        self, id: str, migrate: Callable[[], object], is_applied: Callable[[], bool] | None = None
+    ) -> MigrationOutcome:
         """Run ``migrate()`` unless the migration is done.
 
         Args:
@@ -258,7 +266,8 @@ def _version(id: str, record: Record | None) -> int:
         json.loads(record.value)["done_by"]
     except (ValueError, TypeError, KeyError):
         raise CoordinationError(
-            f"the record {record_key(id)!r} does not say whether {id!r} is done", "delete the record if it is not, and try again"
+            f"the record {record_key(id)!r} does not say whether {id!r} is done",
+            "delete the record if it is not, and try again",
         ) from None
     return record.version
 

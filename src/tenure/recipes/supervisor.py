@@ -97,7 +97,9 @@ class _SupervisorBase(ABC, Generic[W]):
         options: ElectionOptions = _OPTIONS,
     ) -> None:
         if not isinstance(keys, str) and (not callable(keys) or inspect.iscoroutinefunction(keys)):
-            raise UsageError(f"keys is {type(keys).__name__}", "give a plain function that returns keys, or the key of a record")
+            raise UsageError(
+                f"keys is {type(keys).__name__}", "give a plain function that returns keys, or the key of a record"
+            )
         if isinstance(keys, str):
             arguments.name(keys, "keys")
         arguments.name(name)
@@ -141,7 +143,9 @@ class _SupervisorBase(ABC, Generic[W]):
                     for key in serving.keys() - mine:
                         leaving[key] = serving.pop(key)
                         leaving[key].cancel()
-                    serving, leaving = ({key: each for key, each in some.items() if not each.done()} for some in (serving, leaving))
+                    serving, leaving = (
+                        {key: each for key, each in some.items() if not each.done()} for some in (serving, leaving)
+                    )
                     for key in mine - serving.keys() - leaving.keys():
                         serving[key] = self._begin(key)
                     pause_s = self._refresh
@@ -164,7 +168,9 @@ class _SupervisorBase(ABC, Generic[W]):
         if not self._spread or self._wanted is None:
             return self._wanted or set()
         if self._membership is None or self._membership.lost.is_set():
-            joining = coordinator.acquire(self._group, lease_time=self._options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True)
+            joining = coordinator.acquire(
+                self._group, lease_time=self._options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True
+            )
             self._membership = await settled(joining)
             if self._membership is None:
                 return set()

@@ -123,7 +123,9 @@ class StoreBackend(Backend):
         return self.task("leases", functools.partial(self._views.leases, prefix.decode()), timeout_s)
 
     def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
-        periods: list[LeasePeriod] = yield self.task("lease_history", lambda _: self._views.history(name.decode()), timeout_s)
+        periods: list[LeasePeriod] = yield self.task(
+            "lease_history", lambda _: self._views.history(name.decode()), timeout_s
+        )
         return periods
 
     def ready(self, timeout_s: float) -> Call[bool]:
@@ -170,7 +172,9 @@ class StoreBackend(Backend):
         return self.task("watch", self._views.newest, timeout_s)
 
     def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
-        return self._watching(functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s))
+        return self._watching(
+            functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s)
+        )
 
     def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
         def look(known: dict[str, int], pause_s: float) -> Task[Any]:
@@ -180,13 +184,19 @@ class StoreBackend(Backend):
 
     # Candidates.
 
-    def register_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float) -> Call[bool]:
+    def register_candidate(
+        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
+    ) -> Call[bool]:
         asked = (name.decode(), candidates.described(info), ttl_ms / 1000, self.documents.new_id(), only_if_absent)
-        return self.task(f"register a candidate for {asked[0]!r}", lambda _: candidates.register(self._rules, *asked), timeout_s)
+        return self.task(
+            f"register a candidate for {asked[0]!r}", lambda _: candidates.register(self._rules, *asked), timeout_s
+        )
 
     def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
         asked = (name.decode(), node_id.decode("utf-8", "replace"))
-        return self.task(f"unregister a candidate for {asked[0]!r}", lambda _: candidates.unregister(self._rules, *asked), timeout_s)
+        return self.task(
+            f"unregister a candidate for {asked[0]!r}", lambda _: candidates.unregister(self._rules, *asked), timeout_s
+        )
 
     def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
         return self._registrations.keep(name.decode(), candidates.described(info), ttl_ms / 1000, timeout_s)

@@ -64,7 +64,9 @@ def remove(target: Target, timeout_s: float) -> None:
             store.open(timeout_s)
             store.clear(timeout_s)
         except Exception as error:
-            raise Indeterminate(f"the namespace {target.namespace} may be left: {target.redact(str(error))}", "delete it by hand") from None
+            raise Indeterminate(
+                f"the namespace {target.namespace} may be left: {target.redact(str(error))}", "delete it by hand"
+            ) from None
 
 
 def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:

@@ -97,7 +97,13 @@ class StoreElection:
     """One caller's way to a name as a candidate. ``steps`` runs in the caller's thread or task, and so does the strategy."""
 
     def __init__(
-        self, holding: Holding, registrations: Registrations, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float
+        self,
+        holding: Holding,
+        registrations: Registrations,
+        spec: AcquireSpec,
+        strategy: Strategy,
+        claim_ms: int,
+        timeout_s: float,
     ) -> None:
         self._holding = holding
         self._loop = holding.loop
@@ -116,7 +122,11 @@ class StoreElection:
         while True:
             look: tuple[Candidates, float] = yield self._look(pause_s)
             view, held_s = look
-            place = None if held_s or all(info.node_id != self._node for info in view) else place_in(self._strategy, view, self._node)
+            place = (
+                None
+                if held_s or all(info.node_id != self._node for info in view)
+                else place_in(self._strategy, view, self._node)
+            )
             if place is not None:
                 veto = functools.partial(candidates.veto, self._holding.rules, view, place * self._claim_s)
                 self._claim = self._holding.acquire(self._spec, self._timeout_s, veto)
@@ -148,10 +158,14 @@ class StoreElection:
                 yield Pause(max(0.0, after - self._loop.clock()))
             # Dropping a holder changes the counters, so the strategy must see what is written.
             body = yield from rules.tidied(key)
-            if self._key in self._registrations.kept and all(each["node"] != self._node for each in body.get("candidates", ())):
+            if self._key in self._registrations.kept and all(
+                each["node"] != self._node for each in body.get("candidates", ())
+            ):
                 yield from self._registrations.renewal(self._key)
                 body = yield from rules.tidied(key)
-            held_s = max((max(TIMEOUT_MIN_S, rules.documents.left(each)) for each in body.get("holders", ())), default=0.0)
+            held_s = max(
+                (max(TIMEOUT_MIN_S, rules.documents.left(each)) for each in body.get("holders", ())), default=0.0
+            )
             return candidates.view(rules, self._name, body), held_s
 
         task = Task(self._loop, f"acquire {self._name!r}", rule, self._timeout_s, waits=True)

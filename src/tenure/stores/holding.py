@@ -74,12 +74,16 @@ class Holding:
 
     # Acquiring.
 
-    def acquire(self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft], Refusal | None] | None = None) -> Task[Grants]:
+    def acquire(
+        self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft], Refusal | None] | None = None
+    ) -> Task[Grants]:
         """Get all names of ``spec``, or none."""
         claims = [Claim(name.decode(), self.rules.documents.new_id(), spec, veto) for name in spec.names]
         wait_until = self.loop.clock() + spec.wait_ms / 1000
         about = "acquire " + ", ".join(repr(claim.name) for claim in claims)
-        task: Task[Grants] = Task(self.loop, about, functools.partial(self._acquire, claims, wait_until), timeout_s, waits=True)
+        task: Task[Grants] = Task(
+            self.loop, about, functools.partial(self._acquire, claims, wait_until), timeout_s, waits=True
+        )
         task.until += spec.wait_ms / 1000
         task.ended, task.undo = functools.partial(self._acquired, claims), self._give_back
         return task
@@ -130,7 +134,9 @@ class Holding:
                 # The name is free. A dead waiter must not make a caller skip its work, so see whether the first one answers.
                 turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise refused(f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again")
+                    raise refused(
+                        f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again"
+                    )
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
@@ -139,7 +145,9 @@ class Holding:
     def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
         loop, epoch = self.loop, self.rules.grace.noted
-        hint = "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
+        hint = (
+            "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
+        )
         if self._warned_of != epoch:
             self._warned_of = epoch
             logger.warning("store.grace store=%s grants_in_s=%.1f hint=%s", loop.target.shown, grace_s, hint)
@@ -151,14 +159,27 @@ class Holding:
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
         entry, trust_s = hold.entry, self.rules.grace.trust_s(hold.epoch)
-        lease = StoreLease(self.held, hold.name.encode(), b"", entry["token"], entry["slot"], spec.node_id, spec.lease_ms, spec.auto_extend)
+        lease = StoreLease(
+            self.held,
+            hold.name.encode(),
+            b"",
+            entry["token"],
+            entry["slot"],
+            spec.node_id,
+            spec.lease_ms,
+            spec.auto_extend,
+        )
         lease.hold, lease.min_s, lease.free_early = hold, spec.min_ms / 1000, spec.free_early
         lease.granted_ms = round(min(spec.lease_ms, trust_s * 1000))
         lease.renew = functools.partial(self._renew_soon, lease)
-        lease.renew_every_s = min(CONFIRM_EVERY_S, (lease.granted_ms / 1000 if spec.auto_extend else trust_s) * RENEW_AT)
+        lease.renew_every_s = min(
+            CONFIRM_EVERY_S, (lease.granted_ms / 1000 if spec.auto_extend else trust_s) * RENEW_AT
+        )
         self._prolong(lease)
         before = hold.previous if spec.wait_ms else None
-        self.held.add(lease, None, f" after={before['reason'] or before['kind']} previous={before['node']}" if before else "")
+        self.held.add(
+            lease, None, f" after={before['reason'] or before['kind']} previous={before['node']}" if before else ""
+        )
         if not self._looking:
             self._looking = True
             self.loop.call_later(LISTEN_AFTER_S, self._look)
@@ -188,7 +209,9 @@ class Holding:
 
     def _prolong(self, lease: StoreLease) -> None:
         hold = lease.hold
-        lease.runs_until = hold.end if hold.end - self.loop.clock() > self.rules.grace.trust_s(hold.epoch) * (1 - CLOCK_DRIFT) else 0.0
+        lease.runs_until = (
+            hold.end if hold.end - self.loop.clock() > self.rules.grace.trust_s(hold.epoch) * (1 - CLOCK_DRIFT) else 0.0
+        )
         lease.prolong(hold.deadline)
 
     def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:

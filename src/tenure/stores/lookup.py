@@ -62,7 +62,9 @@ class Target:
             raise type(error)(self.redact(error.detail), self.redact(error.hint)) from None
         except ValueError:
             # The message may quote any part of the URL.
-            raise UsageError(f"the URL of {self.shown} cannot be read", "percent-encode special characters in its password") from None
+            raise UsageError(
+                f"the URL of {self.shown} cannot be read", "percent-encode special characters in its password"
+            ) from None
 
     def redact(self, text: str) -> str:
         """Return ``text`` without the secrets of the URL."""
@@ -97,7 +99,9 @@ def find(url: str, namespace: str | None = None) -> Target:
         raise UsageError("the URL names another namespace than namespace=", "give only one of them")
     namespace = own.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):
-        raise UsageError(f"namespace {namespace!r} is not valid", "give 1 to 40 of a-z 0-9 _ -, beginning with a letter or digit")
+        raise UsageError(
+            f"namespace {namespace!r} is not valid", "give 1 to 40 of a-z 0-9 _ -, beginning with a letter or digit"
+        )
     if own.get("clocks", "both") not in ("both", "none"):
         raise UsageError(f"clocks={own['clocks']} is not known", "give clocks=both or clocks=none")
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
@@ -110,7 +114,9 @@ def _grace_s(text: str | None) -> float:
     if text is None:
         return GRACE_S
     if not re.fullmatch(r"\d+(\.\d+)?", text) or not (float(text) == 0 or 0.5 <= float(text) <= GRACE_MAX_S):
-        raise UsageError(f"grace={text} is out of range", f"give 0.5 to {GRACE_MAX_S:g} seconds, or 0 for no grace period")
+        raise UsageError(
+            f"grace={text} is out of range", f"give 0.5 to {GRACE_MAX_S:g} seconds, or 0 for no grace period"
+        )
     return float(text)
 
 
@@ -125,6 +131,8 @@ def _provider(scheme: str) -> type[Store]:
 
     added = entry_points(group=ENTRY_POINTS)
     if name not in added.names:
-        raise UsageError(f"no store is known for {name}:", f"use one of {', '.join(sorted({*PROVIDERS, *added.names}))}")
+        raise UsageError(
+            f"no store is known for {name}:", f"use one of {', '.join(sorted({*PROVIDERS, *added.names}))}"
+        )
     loaded: type[Store] = added[name].load()
     return loaded

@@ -60,7 +60,9 @@ class Task(Awaited, Generic[T]):
         retry_max_s: the longest pause before the rule starts again.
     """
 
-    def __init__(self, loop: StoreLoop, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float, *, waits: bool = False) -> None:
+    def __init__(
+        self, loop: StoreLoop, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float, *, waits: bool = False
+    ) -> None:
         self._loop = loop
         self._about = about
         self._make = rule
@@ -155,7 +157,10 @@ class Task(Awaited, Generic[T]):
         elif loop.clock() + self._retry_s >= self.until:
             self._time_out(loop.error() or error.detail)
         else:
-            pause_s, self._retry_s = self._retry_s * loop.random.uniform(0.5, 1.0), min(self.retry_max_s, self._retry_s * 2)
+            pause_s, self._retry_s = (
+                self._retry_s * loop.random.uniform(0.5, 1.0),
+                min(self.retry_max_s, self._retry_s * 2),
+            )
             pause = self._request = Pause(pause_s)
             self._timer = loop.call_later(pause_s, self.answered, pause, None)
 
@@ -208,7 +213,10 @@ class Task(Awaited, Generic[T]):
                 return False
         else:
             loop.send(self, request, left_s)
-        self._request, self._timer = request, loop.call_later(left_s + LATE_S, self.failed, request, Indeterminate(_NO_ANSWER))
+        self._request, self._timer = (
+            request,
+            loop.call_later(left_s + LATE_S, self.failed, request, Indeterminate(_NO_ANSWER)),
+        )
         return True
 
     def _time_out(self, reason: str) -> None:
@@ -342,7 +350,13 @@ class StoreLoop(CallLoop):
             logger.info("store.reachable store=%s", self.target.shown)
         self._error, self._failures = "", 0
         task.answered(request, answer)
-        if isinstance(request, Swap) and answer[0] and request.new is not None and request.new.wake and not self.listening:
+        if (
+            isinstance(request, Swap)
+            and answer[0]
+            and request.new is not None
+            and request.new.wake
+            and not self.listening
+        ):
             self._woken(request.key, request.new.wake)
 
     def _failed(self, task: Task[Any], request: Request, error: CoordinationError) -> None:

@@ -88,7 +88,8 @@ class Views:
         body = yield from self.body(name)
         wall, holders = self._documents.wall(), body.get("holders", ())
         leaders = tuple(
-            LeaderInfo(each.node_id, each.token, each.slot, _utc(wall - each.age), each.expires_in) for each in self._infos(name, body)
+            LeaderInfo(each.node_id, each.token, each.slot, _utc(wall - each.age), each.expires_in)
+            for each in self._infos(name, body)
         )
         most = min((each["most"] for each in holders), default=None)
         waiting = tuple(each["node"] for each in body.get("line", ()))
@@ -115,11 +116,15 @@ class Views:
         periods: dict[int, LeasePeriod] = {}
         for event in body.get("events", ()):
             token, kind, at = event["token"], event["kind"], event["at"]
-            period = periods.get(token) or LeasePeriod(name, event["slot"], token, event["node"], None, None, None, None, True, "")
+            period = periods.get(token) or LeasePeriod(
+                name, event["slot"], token, event["node"], None, None, None, None, True, ""
+            )
             if kind == "granted":
                 period = replace(period, since=_utc(at), worker_version=event.get("version"))
             elif kind in ("released", "expired", "revoked"):
-                period = replace(period, until=_utc(at), held_for=at - period.since.timestamp() if period.since else None)
+                period = replace(
+                    period, until=_utc(at), held_for=at - period.since.timestamp() if period.since else None
+                )
                 if kind == "revoked" or period.end != "revoked":
                     period = replace(period, end=kind, reason=event["reason"])
             periods[token] = period
@@ -171,7 +176,9 @@ class Views:
             yield Pause(every_s)
         return [*sorted(told, key=lambda event: event.sequence)], now
 
-    def changes(self, prefix: str, known: dict[str, int], pause_s: float, task: Task[Any]) -> Rule[list[tuple[str, Record | None]]]:
+    def changes(
+        self, prefix: str, known: dict[str, int], pause_s: float, task: Task[Any]
+    ) -> Rule[list[tuple[str, Record | None]]]:
         """After a pause, return the records that differ from the versions in ``known``."""
         task.until = float("inf")
         yield Pause(pause_s)

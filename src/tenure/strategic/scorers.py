@@ -62,7 +62,9 @@ class RecentSuccessScorer:
 
     def __post_init__(self) -> None:
         if not _is_number(self.half_life) or not 0 < self.half_life <= sys.float_info.max:
-            raise UsageError(f"half_life={arguments.shown(self.half_life)} s is out of range", "give a number of seconds above 0")
+            raise UsageError(
+                f"half_life={arguments.shown(self.half_life)} s is out of range", "give a number of seconds above 0"
+            )
 
     def __call__(self, candidate: CandidateInfo, cluster_time: float) -> float:
         if candidate.last_completion is None:
@@ -105,7 +107,8 @@ class WeightedScorer:
                 )
             if not _is_number(part[1]) or not abs(part[1]) <= sys.float_info.max:
                 raise UsageError(
-                    f"the factor {arguments.shown(part[1])} of WeightedScorer is not a finite number", "give a number such as 0.5"
+                    f"the factor {arguments.shown(part[1])} of WeightedScorer is not a finite number",
+                    "give a number such as 0.5",
                 )
         self._parts = parts
 

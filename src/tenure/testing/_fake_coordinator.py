@@ -107,7 +107,14 @@ class FakeCoordinator(Coordinator):
                 io.env.io = io
             node, self._door = io.run(_start(io.env))
             client = RaftBackend(
-                self._door, store="local", timeout=timeout, node_id=node_id, io=io, at_close=node.close, role="admin", shutdown=_Shutdown
+                self._door,
+                store="local",
+                timeout=timeout,
+                node_id=node_id,
+                io=io,
+                at_close=node.close,
+                role="admin",
+                shutdown=_Shutdown,
             )
             super().__init__(client)
             self._raft = client

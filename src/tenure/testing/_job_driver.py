@@ -42,7 +42,9 @@ class Crash:
         happened: where the run has crashed, such as ``"after charge"``. None: it has not.
     """
 
-    def __init__(self, when: Literal["before", "after", "end"] | None = None, step: str | None = None, *, skip: int = 0) -> None:
+    def __init__(
+        self, when: Literal["before", "after", "end"] | None = None, step: str | None = None, *, skip: int = 0
+    ) -> None:
         if when is not None and when not in PLACES:
             raise UsageError(f"when={when!r} is not known", 'give "before", "after" or "end"')
         self._when, self._step, self._left = when, step, skip
@@ -90,7 +92,9 @@ class JobDriver:
         own = job._ledger.coordinator.blocking
         with contextlib.ExitStack() as stack:
             self.coordinator = own if isinstance(own, FakeCoordinator) else stack.enter_context(FakeCoordinator())
-            self._loop = None if isinstance(job, Job) else stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
+            self._loop = (
+                None if isinstance(job, Job) else stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
+            )
             ledger = Ledger(self.coordinator if self._loop is None else self.coordinator.aio, job.name)
             definition = replace(job._job, ledger=ledger, stopping=threading.Event())
             if crash is not None:

@@ -107,17 +107,38 @@ class StoreContract:
             assert not store.swap("n/a", old, _document(), TIMEOUT_S)[0]
 
     def test_one_of_several_swaps_with_one_version_wins(self, store_url: str) -> None:
-        with self.opened(store_url) as store, self.opened(store_url, store.namespace) as other, ThreadPoolExecutor(6) as threads:
+        with (
+            self.opened(store_url) as store,
+            self.opened(store_url, store.namespace) as other,
+            ThreadPoolExecutor(6) as threads,
+        ):
             version = None
             for _ in range(10):
-                swaps = [threads.submit(each.swap, "n/a", version, _document(), TIMEOUT_S) for each in (store, other) * 3]
+                swaps = [
+                    threads.submit(each.swap, "n/a", version, _document(), TIMEOUT_S) for each in (store, other) * 3
+                ]
                 (won,) = [seen for swapped, seen in (swap.result() for swap in swaps) if swapped]
                 assert store.read("n/a", TIMEOUT_S)[:2] == won[:2]
                 version = won.version
 
     def test_similar_keys_stay_apart(self, store_url: str) -> None:
         longest = "n/".ljust(KEY_MAX_BYTES - 1, "x")
-        keys = ["root", "n/a", "n/A", "n/a/", "n/a//b", "n/a/b", "n/a/../b", "n/a/.", "n/b", "n/a.b", "n/a_b", "n/a-b", "n/a:b", "r/a"]
+        keys = [
+            "root",
+            "n/a",
+            "n/A",
+            "n/a/",
+            "n/a//b",
+            "n/a/b",
+            "n/a/../b",
+            "n/a/.",
+            "n/b",
+            "n/a.b",
+            "n/a_b",
+            "n/a-b",
+            "n/a:b",
+            "r/a",
+        ]
         with self.opened(store_url) as store:
             versions = {key: _put(store, key, text=key) for key in (*keys, longest + "1", longest + "2")}
             assert {key: store.read(key, TIMEOUT_S).version for key in versions} == versions
@@ -157,7 +178,9 @@ class StoreContract:
         with self.opened(store_url) as store, self.opened(store_url, store.namespace) as other:
             if store.open(TIMEOUT_S).wakes != "push":
                 return
-            listener = threading.Thread(target=store.listen, args=(lambda key, wake: heard.put((key, wake)),), daemon=True)
+            listener = threading.Thread(
+                target=store.listen, args=(lambda key, wake: heard.put((key, wake)),), daemon=True
+            )
             listener.start()
             assert heard.get(timeout=TIMEOUT_S) == ("", "")
             assert other.swap("n/a", None, _document(wake="waiter"), TIMEOUT_S)[0]

@@ -14,7 +14,19 @@ TROUBLES_MAX: Final = 20
 # Fewer runs give no ratio.
 RATIO_RUNS: Final = 10
 OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready")
-_OF_A_JOB: Final = ("name", "kind", "times", "written", "version", "paused", "below", "requested", "next_run", "usual", "usual_items")
+_OF_A_JOB: Final = (
+    "name",
+    "kind",
+    "times",
+    "written",
+    "version",
+    "paused",
+    "below",
+    "requested",
+    "next_run",
+    "usual",
+    "usual_items",
+)
 _FILTERS: Final[dict[str, Callable[[Job], object]]] = {
     "all": lambda job: True,
     "trouble": lambda job: job.troubles,
@@ -26,22 +38,36 @@ Samples = Iterable[tuple[str, float | None]]
 GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
     "job_trouble": (
         "Runs that need a person, by what is wrong.",
-        lambda job: [(f',kind="{kind}"', sum(each.count for each in job.troubles if each.kind == kind)) for kind in TROUBLES],
+        lambda job: [
+            (f',kind="{kind}"', sum(each.count for each in job.troubles if each.kind == kind)) for kind in TROUBLES
+        ],
     ),
     "job_recent_failures_ratio": (
         "The part of the newest runs that failed.",
-        lambda job: [("", sum(run.state in FAILURES for run in job.outcomes) / len(job.recent))] if len(job.recent) >= RATIO_RUNS else [],
+        lambda job: (
+            [("", sum(run.state in FAILURES for run in job.outcomes) / len(job.recent))]
+            if len(job.recent) >= RATIO_RUNS
+            else []
+        ),
     ),
     "job_runs": (
         "Open runs of a job.",
         lambda job: [(f',state="{state}"', job.counts[state]) for state in OPEN_STATES if job.kind == "job"],
     ),
     "job_paused": ("1 if it is paused.", lambda job: [("", job.paused)]),
-    "job_running_seconds": ("Age of the longest present try.", lambda job: [("", job.running[0].running_for if job.running else 0)]),
-    "job_oldest_run_timestamp_seconds": ("When the oldest open run came.", lambda job: [("", run.created) for run in job.open[:1]]),
+    "job_running_seconds": (
+        "Age of the longest present try.",
+        lambda job: [("", job.running[0].running_for if job.running else 0)],
+    ),
+    "job_oldest_run_timestamp_seconds": (
+        "When the oldest open run came.",
+        lambda job: [("", run.created) for run in job.open[:1]],
+    ),
     "job_last_success_timestamp_seconds": (
         "When a run last went well.",
-        lambda job: [("", max((run.ended or 0 for run in job.outcomes if run.state in ("done", "sent")), default=None))],
+        lambda job: [
+            ("", max((run.ended or 0 for run in job.outcomes if run.state in ("done", "sent")), default=None))
+        ],
     ),
     "job_last_duration_seconds": (
         "How long the last good run took.",
@@ -51,7 +77,10 @@ GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
 
 
 def _row(job: Job) -> dict[str, Any]:
-    recent = [{"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id} for run in job.outcomes]
+    recent = [
+        {"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id}
+        for run in job.outcomes
+    ]
     more = {"status": job.status, "counts": job.counts, "running": job.running[:1], "recent": recent}
     return {**{name: getattr(job, name) for name in _OF_A_JOB}, **more}
 
@@ -89,5 +118,9 @@ def gauges(jobs: Sequence[Job] | None) -> str:
         for job in jobs or ():
             # Other schedulers allow any text as a name.
             name = job.name.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-            lines += [f'tenure_{gauge}{{name="{name}"{more}}} {value:.15g}' for more, value in samples(job) if value is not None]
+            lines += [
+                f'tenure_{gauge}{{name="{name}"{more}}} {value:.15g}'
+                for more, value in samples(job)
+                if value is not None
+            ]
     return "\n".join(lines) + "\n"

@@ -119,14 +119,18 @@ class _Application:
                     return role
         return "viewer" if self._insecure else None
 
-    def _for(self, least: Role) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
+    def _for(
+        self, least: Role
+    ) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
         def guard(answer: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
             async def guarded(request: Request) -> Response:
                 if _from_another_site(request):
                     raise HTTPException(403, "another site may only link to this page")
                 role = self._role(request)
                 if role is None or (least == "admin" and role != "admin"):
-                    raise HTTPException(401, "a password is needed", headers={"WWW-Authenticate": 'Basic realm="tenure"'})
+                    raise HTTPException(
+                        401, "a password is needed", headers={"WWW-Authenticate": 'Basic realm="tenure"'}
+                    )
                 if request.method == "POST" and request.headers.get("x-tenure") != "1":
                     # Another site can make a browser send the password, but not this header.
                     raise HTTPException(403, "the header X-Tenure: 1 is missing")
@@ -154,7 +158,9 @@ class _Application:
         ready = await self._snapshots.ready.get() if status is None else status.has_quorum
         promises = self._coordinator.promises
         where = {"promises": promises.sentences(), "status": plain(status)}
-        return _json({"role": request.state.role, "ready": ready, "store": promises.store, "can": plain(promises), **where})
+        return _json(
+            {"role": request.state.role, "ready": ready, "store": promises.store, "can": plain(promises), **where}
+        )
 
     async def _leases(self, request: Request) -> Response:
         """Leases whose name or holder contains every word of ``search``."""
@@ -200,7 +206,10 @@ class _Application:
         history = await self._coordinator.lease_history(name, timeout=TIMEOUT_S)
         candidates = await self._coordinator.candidates(name, timeout=TIMEOUT_S)
         scored = [
-            {**plain(info), "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()}}
+            {
+                **plain(info),
+                "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()},
+            }
             for info in candidates
         ]
         return _json({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
@@ -210,7 +219,9 @@ class _Application:
         after = request.headers.get("last-event-id") or request.query_params.get("after")
         if after is not None and not (after.isdecimal() and len(after) < 20):
             raise HTTPException(400, "after is the number of an event")
-        watch = await self._coordinator.watch(request.query_params.get("prefix", ""), after=None if after is None else int(after))
+        watch = await self._coordinator.watch(
+            request.query_params.get("prefix", ""), after=None if after is None else int(after)
+        )
 
         async def lines() -> AsyncIterator[str]:
             async with watch:
@@ -235,7 +246,11 @@ class _Application:
 
     async def _revoke_leases(self, leases: list[tuple[str, int, float]], *, force: bool) -> Response:
         """Each is a name, a token and the seconds that are left. The name may have a new holder since the admin looked."""
-        ended = [left for name, token, left in leases if await self._coordinator.revoke(name, token=token, force=force, timeout=TIMEOUT_S)]
+        ended = [
+            left
+            for name, token, left in leases
+            if await self._coordinator.revoke(name, token=token, force=force, timeout=TIMEOUT_S)
+        ]
         self._snapshots.leases.expire()
         return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
@@ -278,7 +293,9 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
     except (ValueError, RecursionError, ClientDisconnect):
         found = None
     if not isinstance(found, dict) or any(type(found.get(name)) is not kind for name, kind in fields.items()):
-        raise HTTPException(400, "send JSON with " + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items()))
+        raise HTTPException(
+            400, "send JSON with " + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items())
+        )
     return found
 
 

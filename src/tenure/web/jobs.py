@@ -102,12 +102,16 @@ class Job:
     @property
     def running(self) -> list[Run]:
         """The longest first."""
-        return sorted((run for run in self.open or self.recent if run.state == "running"), key=lambda run: -(run.running_for or 0))
+        return sorted(
+            (run for run in self.open or self.recent if run.state == "running"), key=lambda run: -(run.running_for or 0)
+        )
 
     @property
     def outcomes(self) -> list[Run]:
         """``recent``, but an item that a finished loop has left open stands for that loop. A failed item counts most."""
-        items = sorted((run for run in self.open if run.parent), key=lambda run: (run.state in FAILURES, run.state == "in_doubt"))
+        items = sorted(
+            (run for run in self.open if run.parent), key=lambda run: (run.state in FAILURES, run.state == "in_doubt")
+        )
         left = {run.parent: run for run in items}
         return [left.get(run.id, run) if run.state == "done" else run for run in self.recent]
 
@@ -125,7 +129,9 @@ class Job:
 def judge(now: float, found: Sequence[Found]) -> list[Job]:
     """Those that need a person first, then by name."""
     jobs = [_readable(each, now) for each in found]
-    return sorted(jobs, key=lambda job: (TROUBLES.index(job.troubles[0].kind) if job.troubles else len(TROUBLES), job.name))
+    return sorted(
+        jobs, key=lambda job: (TROUBLES.index(job.troubles[0].kind) if job.troubles else len(TROUBLES), job.name)
+    )
 
 
 def _readable(found: Found, now: float) -> Job:
@@ -135,12 +141,26 @@ def _readable(found: Found, now: float) -> Job:
             return _job(found, now)
     except UNREADABLE:
         why = "one of its records has a value of the wrong type"
-    return Job(found.about.name, str(found.about.kind), "Unknown", troubles=[Trouble("failed", None, text=f"It cannot be read: {why}.")])
+    return Job(
+        found.about.name,
+        str(found.about.kind),
+        "Unknown",
+        troubles=[Trouble("failed", None, text=f"It cannot be read: {why}.")],
+    )
 
 
 def _job(found: Found, now: float) -> Job:
     about, control = found.about, found.control
-    job = Job(about.name, about.kind, words.times(about), about.times, about.version, control.paused, control.below, found.requested)
+    job = Job(
+        about.name,
+        about.kind,
+        words.times(about),
+        about.times,
+        about.version,
+        control.paused,
+        control.below,
+        found.requested,
+    )
     next_ms = None if control.paused else found.log.next_ms if about.owner else about.next_ms(round(now * 1000))
     job.next_run = None if next_ms is None else next_ms / 1000
     job.open = [_open(run, found.running_for.get(run.id)) for run in found.open]
@@ -151,7 +171,13 @@ def _job(found: Found, now: float) -> Job:
     if took := [run.took for run in done if run.took is not None]:
         job.usual, job.longest = statistics.median(took), max(took)
     job.usual_items = done[0].items if done else None
-    job.troubles = [*_failed(job, found), *_ahead(found, now), *_overdue(job, found, now), *_doubts(job, found), *_too_long(job, now)]
+    job.troubles = [
+        *_failed(job, found),
+        *_ahead(found, now),
+        *_overdue(job, found, now),
+        *_doubts(job, found),
+        *_too_long(job, now),
+    ]
     return job
 
 
@@ -160,7 +186,9 @@ def _clean(error: str | None) -> str | None:
 
 
 def _failures(run: RunRecord | Marker) -> list[dict[str, Any]]:
-    return [{"at": float(at), "node_id": node_id, "error": _clean(error)} for at, node_id, error, *_ in run.failures or ()]
+    return [
+        {"at": float(at), "node_id": node_id, "error": _clean(error)} for at, node_id, error, *_ in run.failures or ()
+    ]
 
 
 def _open(run: RunRecord, running_for: float | None) -> Run:
@@ -176,20 +204,29 @@ def _open(run: RunRecord, running_for: float | None) -> Run:
 
 
 def _ended(marker: Marker) -> Run:
-    run = Run(marker.id, marker.state, marker.began, marker.at, marker.node_id, version=marker.version, items=marker.items)
+    run = Run(
+        marker.id, marker.state, marker.began, marker.at, marker.node_id, version=marker.version, items=marker.items
+    )
     return replace(run, failures=_failures(marker), steps=[{"name": name, "done": True} for name in marker.steps or ()])
 
 
 def _scheduled(run: ScheduledRun, now: float) -> Run:
     began, state = run.began.timestamp(), "done" if run.outcome == "completed" else run.outcome
-    ended, running_for = run.ended.timestamp() if run.ended else None, max(0.0, now - began) if state == "running" else None
+    ended, running_for = (
+        run.ended.timestamp() if run.ended else None,
+        max(0.0, now - began) if state == "running" else None,
+    )
     return Run(run_id(ms_of(run.due)), state, began, ended, run.node_id, _clean(run.error), running_for)
 
 
 def _failed(job: Job, found: Found) -> Iterator[Trouble]:
     """A job fails until its runs are done or cancelled. Anything else fails until a later run goes well."""
     if job.kind == "job":
-        bad = [run for run in job.open if run.state in FAILURES or (run.state == "running" and run.error and run.tries != 1)]
+        bad = [
+            run
+            for run in job.open
+            if run.state in FAILURES or (run.state == "running" and run.error and run.tries != 1)
+        ]
         if bad:
             yield Trouble("failed", min(run.began or run.created or 0 for run in bad), len(bad), bad[-1])
         return
@@ -197,7 +234,11 @@ def _failed(job: Job, found: Found) -> Iterator[Trouble]:
     count = next((place for place, run in enumerate(ended) if run.state not in FAILURES), len(ended))
     if count:
         # An earlier release wrote down only the last error.
-        run = replace(ended[0], error=ended[0].error or _clean(found.log.error)) if ended[0].state == "failed" else ended[0]
+        run = (
+            replace(ended[0], error=ended[0].error or _clean(found.log.error))
+            if ended[0].state == "failed"
+            else ended[0]
+        )
         yield Trouble("failed", ended[count - 1].began, count, run)
 
 
@@ -221,14 +262,22 @@ def _overdue(job: Job, found: Found, now: float) -> Iterator[Trouble]:
     if job.paused:
         return
     if stranded := [run for run in job.open if run.state == "ready" and (run.version or 0) > (job.version or 0)]:
-        text = f"It waits for a process with version {stranded[0].version}. The newest process has version {job.version}."
+        text = (
+            f"It waits for a process with version {stranded[0].version}. The newest process has version {job.version}."
+        )
         yield Trouble("overdue", stranded[0].created, len(stranded), stranded[0], text)
     elif job.running:
         return
-    elif (expected := _expected(found.about, found)) is not None and now - expected > LATE_S + (found.about.jitter_ms or 0) / 1000:
+    elif (expected := _expected(found.about, found)) is not None and now - expected > LATE_S + (
+        found.about.jitter_ms or 0
+    ) / 1000:
         yield Trouble("overdue", expected, text="No process has started it.")
     elif now - max(found.control.resumed_ms / 1000, *(run.ended or 0 for run in job.recent), 0) > LATE_S:
-        late = [run for run in job.open if run.state in ("ready", "waiting", "retrying") and now - _ready_since(run) > LATE_S]
+        late = [
+            run
+            for run in job.open
+            if run.state in ("ready", "waiting", "retrying") and now - _ready_since(run) > LATE_S
+        ]
         if late:
             yield Trouble("overdue", _ready_since(late[0]), len(late), late[0], "No process works on it.")
 
@@ -239,10 +288,14 @@ def _ready_since(run: Run) -> float:
 
 def _doubts(job: Job, found: Found) -> Iterator[Trouble]:
     if doubts := [run for run in job.open if run.state == "in_doubt"]:
-        yield Trouble("in_doubt", next((step["sent"] for step in doubts[0].steps if "sent" in step), None), len(doubts), doubts[0])
+        yield Trouble(
+            "in_doubt", next((step["sent"] for step in doubts[0].steps if "sent" in step), None), len(doubts), doubts[0]
+        )
     if found.twice:
         call = max(found.twice, key=lambda each: each.sent)
-        text = f"Step “{call.step}” of run {call.id} may have happened twice. {call.node_id} sent it with key {call.key}."
+        text = (
+            f"Step “{call.step}” of run {call.id} may have happened twice. {call.node_id} sent it with key {call.key}."
+        )
         yield Trouble("twice", call.sent, len(found.twice), text=text)
 
 

@@ -97,13 +97,20 @@ class Reader:
         for job in jobs:
             with _noting(job):
                 ledger = Ledger(self._coordinator, job.about.name)
-                job.twice, job.open = twice[ledger.name], sorted(opened[ledger.name], key=lambda run: (run.created, run.id))
+                job.twice, job.open = (
+                    twice[ledger.name],
+                    sorted(opened[ledger.name], key=lambda run: (run.created, run.id)),
+                )
                 # These may have ended since they were listed.
-                unheld = [run.id for run in job.open if run.state == "running" and ledger.lease_name(run.id) not in ages]
+                unheld = [
+                    run.id for run in job.open if run.state == "running" and ledger.lease_name(run.id) not in ages
+                ]
                 ledger.mark_answered(job.open, verdicts)
                 ledger.mark_orphans(job.open, ages)
                 await self._add_ended(job, ledger, unheld)
-                job.running_for = {run.id: ages[ledger.lease_name(run.id)] for run in job.open if run.state == "running"}
+                job.running_for = {
+                    run.id: ages[ledger.lease_name(run.id)] for run in job.open if run.state == "running"
+                }
 
     async def _by_job(self, kind: type[T], folder: str) -> defaultdict[str, list[T]]:
         found = defaultdict(list)
@@ -115,7 +122,9 @@ class Reader:
         clock = self._coordinator.blocking.monotonic
         if clock() >= self._next_listing:
             listed = await self._by_job(Marker, "done")
-            self._markers = defaultdict(dict, {name: {str(each.id): each for each in markers} for name, markers in listed.items()})
+            self._markers = defaultdict(
+                dict, {name: {str(each.id): each for each in markers} for name, markers in listed.items()}
+            )
             self._next_listing = clock() + sum(map(len, listed.values())) / MARKERS_PER_S
 
     async def _add_ended(self, job: Found, ledger: Ledger, unheld: list[str]) -> None:
@@ -126,7 +135,9 @@ class Reader:
             if (marker := await ledger.marker(id)) is not None or id not in opened:
                 markers[id] = marker
         job.open = [run for run in job.open if (marker := markers.get(run.id)) is None or marker.birth != run.birth]
-        job.ended = sorted((each for each in markers.values() if each and each.parent is None), key=lambda each: each.at)[-RUNS_KEPT:]
+        job.ended = sorted(
+            (each for each in markers.values() if each and each.parent is None), key=lambda each: each.at
+        )[-RUNS_KEPT:]
         kept = scheduled | opened | {marker.id for marker in job.ended}
         self._markers[ledger.name] = {id: marker for id, marker in markers.items() if id in kept}
 
@@ -136,4 +147,6 @@ def _noting(found: Found) -> Iterator[None]:
     try:
         yield
     except UNREADABLE as error:
-        found.unreadable = error.detail if isinstance(error, UsageError) else "one of its records has a value of the wrong type"
+        found.unreadable = (
+            error.detail if isinstance(error, UsageError) else "one of its records has a value of the wrong type"
+        )

@@ -18,7 +18,9 @@ _CELERY_EVERY: Final = re.compile(r"freq: ([\d.]+) (day|hour|minute|second)s?")
 _CELERY_CRON: Final = re.compile(r"crontab: (.+) \(m/h/dM/MY/d\)")
 _APSCHEDULER_EVERY: Final = re.compile(r"interval\[(?:(\d+) days?, )?(\d+):(\d+):([\d.]+)\]")
 _APSCHEDULER_FIELD: Final = re.compile(r"(\w+)='([^']*)'")
-_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE)
+_PASSWORD: Final = re.compile(
+    r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE
+)
 # The end of a long error is cut off, perhaps within a password.
 _CUT_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:\W|$))[^\s@]+$")
 
@@ -50,13 +52,19 @@ def _of_another_scheduler(text: str) -> str | None:
     if found := _CELERY_EVERY.fullmatch(text):
         return _every(round(float(found[1]) * _UNITS_MS[found[2]]))
     if found := _APSCHEDULER_EVERY.fullmatch(text):
-        return _every(round(sum(float(number or 0) * size for number, size in zip(found.groups(), _UNITS_MS.values(), strict=True))))
+        return _every(
+            round(
+                sum(float(number or 0) * size for number, size in zip(found.groups(), _UNITS_MS.values(), strict=True))
+            )
+        )
     if found := _CELERY_CRON.fullmatch(text):
         return _cron_of_both_days(found[1].split())
     if text.startswith("cron["):
         given = dict(_APSCHEDULER_FIELD.findall(text))
         # APScheduler counts weekdays from Monday, and gives the fields below the given ones their first value.
-        if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(r"\d", given.get("day_of_week", "")):
+        if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(
+            r"\d", given.get("day_of_week", "")
+        ):
             minute, hour = given.get("minute", "0"), given.get("hour", "*" if "minute" in given else "0")
             day = given.get("day", "1" if given.keys() == {"month"} else "*")
             return _cron_of_both_days([minute, hour, day, given.get("month", "*"), given.get("day_of_week", "*")])

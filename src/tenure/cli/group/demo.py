@@ -44,9 +44,17 @@ _BAR = 30
 def declare(parser: Parser) -> None:
     parser.add_options(
         (
-            Option("--web", "also serve the page, and go on until Ctrl-C; needs the extra web", named="TENURE_DEMO_WEB"),
+            Option(
+                "--web", "also serve the page, and go on until Ctrl-C; needs the extra web", named="TENURE_DEMO_WEB"
+            ),
             # TENURE_CONNECT may name the store of a real service.
-            Option("--connect", "URL of a store to use instead of embedded nodes", str, metavar="URL", named="TENURE_DEMO_CONNECT"),
+            Option(
+                "--connect",
+                "URL of a store to use instead of embedded nodes",
+                str,
+                metavar="URL",
+                named="TENURE_DEMO_CONNECT",
+            ),
             Option("--customers", "number of customers to bill", count(10, 100_000), 300, metavar="N"),
             JSON,
             LOG_FORMAT,
@@ -128,7 +136,9 @@ class DemoStory:
             say(f"Three workers start on {stage.store.shown}, in the namespace {stage.store.namespace}.", strong=True)
         else:
             say("Three workers start. Each embeds a node, so they need no other server.", strong=True)
-            say(f"They have elected {self._until(self._raft_leader, 'no raft leader was elected')} as their raft leader.")
+            say(
+                f"They have elected {self._until(self._raft_leader, 'no raft leader was elected')} as their raft leader."
+            )
         if stage.page:
             stage.page.start()
             self._until(self._page_answers, "the page did not start")
@@ -164,7 +174,9 @@ class DemoStory:
         process.kill()
         self._report.say(f"kill -9 of the raft leader, which is now {label}.", strong=True)
         successor = self._until(self._raft_leader, "no new raft leader was elected")
-        self._report.note(f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the raft leader.")
+        self._report.note(
+            f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the raft leader."
+        )
         stage.workers[label] = process
         process.start()
         self._until(self._all_vote, f"{label} did not come back")
@@ -183,7 +195,9 @@ class DemoStory:
         following = self._until(lambda: [each for each in self._calls if each.at > killed_at], "nobody took over")[0]
         took = self._took("worker_killed", following.at - killed_at)
         key = "the same" if following.key == call.key else "another"
-        self._report.note(f"{took} later, {following.worker} goes on at customer {following.customer}, with {key} idempotency key.")
+        self._report.note(
+            f"{took} later, {following.worker} goes on at customer {following.customer}, with {key} idempotency key."
+        )
         stage.workers[call.worker] = process
         process.start()
 
@@ -236,4 +250,9 @@ class DemoStory:
         self._report.note(f"charged twice: {counted.twice}")
         self._report.note(f"missed:        {counted.missed}")
         self._report.note(f"repeated calls that it recognised by their key: {counted.repeats}")
-        return {"ok": counted.once == customers, "customers": customers, **counted._asdict(), "takeover_ms": self._takeover_ms}
+        return {
+            "ok": counted.once == customers,
+            "customers": customers,
+            **counted._asdict(),
+            "takeover_ms": self._takeover_ms,
+        }

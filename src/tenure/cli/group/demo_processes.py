@@ -63,7 +63,9 @@ class DemoStage:
         self.coordinator = undo.enter_context(connect(target, role="admin", timeout=TIMEOUT_S, wait=False))
         if self._web:
             variables = {"TENURE_CONNECT": target, "TENURE_ADMIN_PASSWORD": self.password, "TENURE_TIMEOUT": "30"}
-            self.page = self._child("page", COMMAND_LINE, ["web", "--insecure", "--listen", f"127.0.0.1:{self.page_port}"], variables)
+            self.page = self._child(
+                "page", COMMAND_LINE, ["web", "--insecure", "--listen", f"127.0.0.1:{self.page_port}"], variables
+            )
 
     def _child(self, name: str, module: str, arguments: list[str], variables: dict[str, str]) -> ChildProcess:
         child = ChildProcess(module, arguments, self._directory / f"{name}.log")
@@ -77,7 +79,9 @@ class DemoStage:
     def logs(self, lines: int = 12) -> str:
         """Return the last lines of each process's log."""
         processes = {**self.workers, **({"page": self.page} if self.page else {})}
-        return "".join("\n".join([f"--- {label}", *each.log().splitlines()[-lines:], ""]) for label, each in processes.items())
+        return "".join(
+            "\n".join([f"--- {label}", *each.log().splitlines()[-lines:], ""]) for label, each in processes.items()
+        )
 
     def close(self) -> None:
         """Kill the processes, and remove the files and the namespace."""
@@ -86,7 +90,10 @@ class DemoStage:
 
 def _in_new_namespace(url: str) -> str:
     if not lookup.is_url(url) or url.lower().startswith("memory:"):
-        raise UsageError("the demo needs a store that several processes can share", "give a URL such as sqlite:///demo.db, or no --connect")
+        raise UsageError(
+            "the demo needs a store that several processes can share",
+            "give a URL such as sqlite:///demo.db, or no --connect",
+        )
     base, _, query = url.strip().partition("?")
     others = [parameter for parameter in query.split("&") if parameter and not parameter.startswith("namespace=")]
     return f"{base}?{'&'.join([*others, f'namespace=demo-{os.urandom(4).hex()}'])}"

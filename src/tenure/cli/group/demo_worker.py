@@ -22,7 +22,9 @@ OPTIONS = tenure.JobOptions(lease_time=LEASE_S, poll=0.2)
 
 def charge(port: int, worker: str, customer: int, key: str) -> None:
     with closing(HTTPConnection("127.0.0.1", port)) as service:
-        service.request("POST", "/charges", json.dumps({"customer": customer, "worker": worker}), {"Idempotency-Key": key})
+        service.request(
+            "POST", "/charges", json.dumps({"customer": customer, "worker": worker}), {"Idempotency-Key": key}
+        )
         service.getresponse()
 
 

@@ -101,9 +101,13 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         text, _, remedy = warning.partition(". ")
         yield Finding("warning", text, remedy)
     if grants_in_s:
-        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", "wait; if the store is new: tenure init")
+        yield Finding(
+            "warning", f"nothing is granted for another {grants_in_s:.0f} s", "wait; if the store is new: tenure init"
+        )
     if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
-        yield Finding("warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both")
+        yield Finding(
+            "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"
+        )
     yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
 
 
@@ -121,7 +125,9 @@ def _gather(args: argparse.Namespace) -> Facts:
 def _missing(facts: Facts) -> Iterator[Finding]:
     for address in facts.members:
         if address not in facts.nodes:
-            yield Finding("error", f"node {address} does not answer", "start it; if it is lost: tenure members remove " + address)
+            yield Finding(
+                "error", f"node {address} does not answer", "start it; if it is lost: tenure members remove " + address
+            )
     if not any(node["has_quorum"] for node in facts.nodes.values()):
         yield Finding("error", "there is no majority: nothing is granted", "start the nodes that do not answer")
 
@@ -150,7 +156,9 @@ def _disks(facts: Facts) -> Iterator[Finding]:
         sync_ms = 1000 * node["sync_s"] / max(1, node["syncs"])
         if sync_ms > node["election_min_ms"] / 3:
             text = f"a write to the disk of {address} takes {sync_ms:.0f} ms, with an election timeout of {node['election_min_ms']} ms"
-            yield Finding("warning", text, "use a faster disk (--data-dir), or a longer --election-timeout on every node")
+            yield Finding(
+                "warning", text, "use a faster disk (--data-dir), or a longer --election-timeout on every node"
+            )
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
@@ -164,7 +172,11 @@ def _limits(facts: Facts) -> Iterator[Finding]:
     for address, node in facts.nodes.items():
         if 0 < node["descriptors_max"] < CONNECTIONS_MAX:
             text = f"node {address} can open {node['descriptors_max']} files and sockets, and may have {CONNECTIONS_MAX} clients"
-            yield Finding("notice", text, f"ulimit -n {2 * CONNECTIONS_MAX}, or LimitNOFILE={2 * CONNECTIONS_MAX} in its systemd unit")
+            yield Finding(
+                "notice",
+                text,
+                f"ulimit -n {2 * CONNECTIONS_MAX}, or LimitNOFILE={2 * CONNECTIONS_MAX} in its systemd unit",
+            )
         if node["memory_bytes"] < MEMORY_MIN_BYTES:
             text = f"node {address} has {node['memory_bytes'] >> 20} MiB of memory, and may need {MEMORY_MIN_BYTES >> 20} MiB under load"
             yield Finding("warning", text, "give its machine or container more memory")
@@ -194,7 +206,9 @@ def _short_leases(facts: Facts) -> Iterator[Finding]:
 
 
 def _nearly_over(facts: Facts) -> Iterator[Finding]:
-    late = [lease for lease in facts.leases if not lease.session and lease.expires_in < (1 - USED_MAX) * lease.lease_time]
+    late = [
+        lease for lease in facts.leases if not lease.session and lease.expires_in < (1 - USED_MAX) * lease.lease_time
+    ]
     if late:
         text = f"{_names(late)}: more than 80 % of the lease is used, and it is not extended. Another process may start meanwhile"
         yield Finding("warning", text, "use auto_extend=True, or a longer lease_time")
@@ -207,7 +221,9 @@ def _releases(facts: Facts) -> Iterator[Finding]:
             versions[lease.name].add(lease.worker_version)
     for name, found in versions.items():
         if len(found) > 1:
-            yield Finding("notice", f"{name} is held by different releases: {', '.join(sorted(found))}", "finish the deployment")
+            yield Finding(
+                "notice", f"{name} is held by different releases: {', '.join(sorted(found))}", "finish the deployment"
+            )
 
 
 def _names(leases: Sequence[LeaseInfo]) -> str:

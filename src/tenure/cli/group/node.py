@@ -45,9 +45,16 @@ example, each line in a terminal of its own:
 
 OPTIONS = (
     Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
-    Option("--peers", "addresses of all nodes, separated by commas; the same list for each", addresses, (), metavar="LIST"),
+    Option(
+        "--peers", "addresses of all nodes, separated by commas; the same list for each", addresses, (), metavar="LIST"
+    ),
     Option("--single", "be a raft group of one: nothing takes over when this node dies"),
-    Option("--advertise", "address under which the other nodes reach this one, if that is not --listen", address, metavar="HOST:PORT"),
+    Option(
+        "--advertise",
+        "address under which the other nodes reach this one, if that is not --listen",
+        address,
+        metavar="HOST:PORT",
+    ),
     Option("--data-dir", "directory of the journal [./tenure-data/ADDRESS]", str, metavar="DIR"),
     Option("--ephemeral", "keep nothing on disk; after each start the node copies everything from the others"),
     Option(
@@ -67,7 +74,12 @@ OPTIONS = (
         0.3,
         metavar="S",
     ),
-    Option("--metrics", "serve /metrics for Prometheus, and /ready for probes, on this address", address, metavar="HOST:PORT"),
+    Option(
+        "--metrics",
+        "serve /metrics for Prometheus, and /ready for probes, on this address",
+        address,
+        metavar="HOST:PORT",
+    ),
     Option("--metrics-names", "names that the metrics may show, separated by commas", name_list, (), metavar="LIST"),
     LOG_FORMAT,
     log_level("info"),

@@ -50,7 +50,12 @@ def declare(parser: Parser) -> None:
     parser.add_options(
         (
             *GROUP,
-            Option("--save", "write a backup of what this node has, for the other nodes of the new group", str, metavar="FILE"),
+            Option(
+                "--save",
+                "write a backup of what this node has, for the other nodes of the new group",
+                str,
+                metavar="FILE",
+            ),
             Option("--yes", "do it, and lose what only the lost majority had"),
             JSON,
         )
@@ -134,6 +139,8 @@ def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, 
         if args.save:
             # The new cluster id depends on it.
             longest = f" --longest-lease {args.longest_lease}" if args.longest_lease else ""
-            emit(f"next            'snapshot restore {args.save}{longest}' for each other member, then start all nodes\n")
+            emit(
+                f"next            'snapshot restore {args.save}{longest}' for each other member, then start all nodes\n"
+            )
     else:
         emit("nothing was changed; repeat it with --yes\n")

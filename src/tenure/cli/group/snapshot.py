@@ -32,7 +32,12 @@ if TYPE_CHECKING:
 # The same options as for ``node``, so that you can copy them.
 GROUP: tuple[Option, ...] = (
     Option("--listen", "address of the node that the directory is for", address, required=True, metavar="HOST:PORT"),
-    Option("--advertise", "address under which the other nodes reach it, if that is not --listen", address, metavar="HOST:PORT"),
+    Option(
+        "--advertise",
+        "address under which the other nodes reach it, if that is not --listen",
+        address,
+        metavar="HOST:PORT",
+    ),
     Option("--peers", "addresses of all nodes of the new group, separated by commas", addresses, (), metavar="LIST"),
     Option("--single", "the new group is this node alone"),
     Option("--data-dir", "the node's data directory [./tenure-data/ADDRESS]", str, metavar="DIR"),
@@ -53,7 +58,10 @@ def members_of(args: argparse.Namespace) -> tuple[str, list[str]]:
     me = str(args.advertise or args.listen)
     others = [peer for peer in args.peers if peer != me]
     if args.single and others:
-        raise UsageError("--single and --peers exclude each other", "leave out one of them; TENURE_SINGLE and TENURE_PEERS count, too")
+        raise UsageError(
+            "--single and --peers exclude each other",
+            "leave out one of them; TENURE_SINGLE and TENURE_PEERS count, too",
+        )
     if not others and not args.single:
         raise UsageError(f"node {me} has no peers", "give the addresses of the other nodes in --peers, or --single")
     return me, sorted({me, *others})

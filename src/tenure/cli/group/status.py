@@ -39,14 +39,28 @@ def execute(args: argparse.Namespace) -> int:
         f"cluster time  {duration(status.cluster_time)}\n"
         f"format level  {status.format_level}\n"
         f"log           committed {status.commit_index}, applied {status.applied_index}\n"
-        + (f"grants begin  {duration(status.grants_in)} from now at the latest, after a restore\n" if status.grants_in else "")
+        + (
+            f"grants begin  {duration(status.grants_in)} from now at the latest, after a restore\n"
+            if status.grants_in
+            else ""
+        )
         + f"answered by   {status.node_id} ({status.role})\n\n"
     )
     members = plain(status.members)
     emit(
         table(
             ("member", "role", "connected", "match", "lag", "reads level"),
-            [(m["node_id"], m["role"], yes_no(m.get("connected")), m.get("match_index"), m.get("lag"), m.get("level")) for m in members],
+            [
+                (
+                    m["node_id"],
+                    m["role"],
+                    yes_no(m.get("connected")),
+                    m.get("match_index"),
+                    m.get("lag"),
+                    m.get("level"),
+                )
+                for m in members
+            ],
         )
     )
     return found

@@ -82,7 +82,9 @@ class Store:
         return None if found is None else decode(kind, key, found.value)
 
     async def write(self, key: str, value: object, lease: Any = None, expected_version: int | None = None) -> Record:
-        put = self.records.put(key, encode(value), lease=lease, expected_version=expected_version, timeout=self._timeout)
+        put = self.records.put(
+            key, encode(value), lease=lease, expected_version=expected_version, timeout=self._timeout
+        )
         written: Record = await settled(put)
         return written
 
@@ -165,7 +167,9 @@ class Ledger(Store):
 
     async def open_runs(self) -> list[RunRecord]:
         """All open runs, oldest first. One that has got the verdict it waited for is ready."""
-        runs = sorted((run for _, run in await self.all(RunRecord, self.prefix("open"))), key=lambda run: (run.created, run.id))
+        runs = sorted(
+            (run for _, run in await self.all(RunRecord, self.prefix("open"))), key=lambda run: (run.created, run.id)
+        )
         if any(run.state in ("waiting", "in_doubt") and run.open_step() for run in runs):
             self.mark_answered(runs, {key async for key, _ in self.rows(self.records.list(self.prefix("verdict")))})
         return runs
@@ -173,7 +177,9 @@ class Ledger(Store):
     def mark_answered(self, runs: list[RunRecord], verdicts: Container[str]) -> None:
         """Mark as ready the runs that wait for one of these verdicts, given by their keys."""
         for run in runs:
-            keys = (self.verdict_key(run, step.key, intent.token) for step in run.steps.values() for intent in step.intents)
+            keys = (
+                self.verdict_key(run, step.key, intent.token) for step in run.steps.values() for intent in step.intents
+            )
             if run.state in ("waiting", "in_doubt") and any(key in verdicts for key in keys):
                 run.state = "ready"
 

@@ -61,7 +61,11 @@ class JobState:
     def stuck(self) -> list[RunState]:
         """The open runs that need a person: those in doubt, the failed ones, and those that a rollback has left without a process."""
         version = self.version or 0
-        return [run for run in self.open if run.state in ("in_doubt", "failed") or (run.state != "running" and run.version > version)]
+        return [
+            run
+            for run in self.open
+            if run.state in ("in_doubt", "failed") or (run.state != "running" and run.version > version)
+        ]
 
 
 @dataclass
@@ -90,7 +94,9 @@ class About:
         if plan is None:
             return cls(name, kind, version=version)
         times = f"{plan.cron} {plan.zone}" if plan.every_ms is None else f"every {plan.every_ms / 1000:.10g} s"
-        return cls(name, kind, times, plan.every_ms, plan.cron, str(plan.zone), version, jitter_ms=plan.jitter_ms or None)
+        return cls(
+            name, kind, times, plan.every_ms, plan.cron, str(plan.zone), version, jitter_ms=plan.jitter_ms or None
+        )
 
     def next_ms(self, now_ms: int) -> int | None:
         # This process may lack the extra or the time zone.
@@ -129,7 +135,9 @@ async def open_runs(ledger: Ledger) -> list[RunRecord]:
     """The open runs of a job. One whose process is gone is ready."""
     runs = await ledger.open_runs()
     if any(run.state == "running" for run in runs):
-        ledger.mark_orphans(runs, {lease.name async for lease in ledger.rows(ledger.coordinator.leases(f"job/{ledger.name}/"))})
+        ledger.mark_orphans(
+            runs, {lease.name async for lease in ledger.rows(ledger.coordinator.leases(f"job/{ledger.name}/"))}
+        )
     return runs
 
 
@@ -143,7 +151,9 @@ async def state_of(store: Store, about: About) -> JobState:
         ledger = Ledger(store.coordinator, name)
         opened = await open_runs(ledger)
         by_id = {run.id: run for run in opened}
-        runs = tuple([_as_it_went(run, by_id.get(id := run_id(ms_of(run.due))) or await ledger.marker(id)) for run in log.runs])
+        runs = tuple(
+            [_as_it_went(run, by_id.get(id := run_id(ms_of(run.due))) or await ledger.marker(id)) for run in log.runs]
+        )
         error = next((run.error for run in reversed(opened) if run.error), None)
     elif about.kind == "schedule":
         record, runs = await schedule_runs(store, name, record)
@@ -160,11 +170,20 @@ def _as_it_went(submitted: ScheduledRun, run: RunRecord | Marker | None) -> Sche
         return replace(submitted, ended=None, outcome="unknown")
     began = submitted.began if run.began is None else at(round(run.began * 1000))
     ended = at(round(run.at * 1000)) if isinstance(run, Marker) else None
-    went = ScheduledRun(submitted.due, began, ended, "completed" if run.state == "done" else run.state, run.node_id or "", run.token or 0)
+    went = ScheduledRun(
+        submitted.due,
+        began,
+        ended,
+        "completed" if run.state == "done" else run.state,
+        run.node_id or "",
+        run.token or 0,
+    )
     return went if isinstance(run, Marker) else replace(went, error=run.error)
 
 
-async def schedule_runs(store: Store, name: str, record: Record | None) -> tuple[Record | None, tuple[ScheduledRun, ...]]:
+async def schedule_runs(
+    store: Store, name: str, record: Record | None
+) -> tuple[Record | None, tuple[ScheduledRun, ...]]:
     """The newest record of a schedule, and its runs. The outcome of one whose process is gone is unknown."""
     while True:
         leader = (await settled(store.coordinator.state(name, consistent=True))).leader
@@ -174,4 +193,6 @@ async def schedule_runs(store: Store, name: str, record: Record | None) -> tuple
             break
     token = leader.token if leader else 0
     runs = RunLog.read(name, record).runs
-    return record, tuple(replace(run, outcome="unknown") if run.outcome == "running" and run.token != token else run for run in runs)
+    return record, tuple(
+        replace(run, outcome="unknown") if run.outcome == "running" and run.token != token else run for run in runs
+    )

@@ -172,7 +172,9 @@ class RunRecord:
 
     def shown(self, job: str) -> RunState:
         created = datetime.fromtimestamp(self.created, timezone.utc)
-        return RunState(job, self.id, self.state, self.version, self.tries, self.after, self.error, self.doubt(job), created)
+        return RunState(
+            job, self.id, self.state, self.version, self.tries, self.after, self.error, self.doubt(job), created
+        )
 
 
 @dataclass
@@ -237,7 +239,15 @@ class Suspect:
     listed: float = 0.0
 
     def shown(self) -> Doubt:
-        return Doubt(self.step, self.key, self.token, self.node_id, datetime.fromtimestamp(self.sent, timezone.utc), self.job, self.id)
+        return Doubt(
+            self.step,
+            self.key,
+            self.token,
+            self.node_id,
+            datetime.fromtimestamp(self.sent, timezone.utc),
+            self.job,
+            self.id,
+        )
 
 
 @dataclass
@@ -264,12 +274,18 @@ def decode(kind: type[T], key: str, data: bytes) -> T:
             value: T = _built(kind, found)
             return value
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
-        raise UsageError(f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/") from None
+        raise UsageError(
+            f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
+        ) from None
     raise UsageError(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
 
 
 def _built(kind: Any, found: Any) -> Any:
-    return found if isinstance(found, kind) else kind(**{each.name: found[each.name] for each in fields(kind) if each.name in found})
+    return (
+        found
+        if isinstance(found, kind)
+        else kind(**{each.name: found[each.name] for each in fields(kind) if each.name in found})
+    )
 
 
 def as_json(value: object, what: str, max_bytes: int) -> Any:
@@ -277,9 +293,14 @@ def as_json(value: object, what: str, max_bytes: int) -> Any:
     try:
         text = _ENCODER.encode(value)
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"{what} cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings") from None
+        raise UsageError(
+            f"{what} cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings"
+        ) from None
     if len(text) > max_bytes:
-        raise UsageError(f"{what} has {len(text)} bytes as JSON", f"keep it within {max_bytes} bytes: store an id instead of the data")
+        raise UsageError(
+            f"{what} has {len(text)} bytes as JSON",
+            f"keep it within {max_bytes} bytes: store an id instead of the data",
+        )
     return json.loads(text)
 
 

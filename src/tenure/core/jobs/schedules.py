@@ -97,7 +97,9 @@ class RunLog:
                 # Earlier checkouts wrote nothing else.
                 return cls(found)
             runs = [
-                ScheduledRun(at(due), at(began), None if ended is None else at(ended), _text(outcome), _text(node_id), int(token))
+                ScheduledRun(
+                    at(due), at(began), None if ended is None else at(ended), _text(outcome), _text(node_id), int(token)
+                )
                 for due, began, ended, outcome, node_id, token in found["runs"]
             ]
             for place, error in found.get("errors", ()):
@@ -110,7 +112,14 @@ class RunLog:
 
     def encode(self) -> bytes:
         runs = [
-            (ms_of(run.due), ms_of(run.began), None if run.ended is None else ms_of(run.ended), run.outcome, run.node_id, run.token)
+            (
+                ms_of(run.due),
+                ms_of(run.began),
+                None if run.ended is None else ms_of(run.ended),
+                run.outcome,
+                run.node_id,
+                run.token,
+            )
             for run in self.runs
         ]
         errors = [(place, run.error) for place, run in enumerate(self.runs) if run.error][:ERRORS_KEPT]
@@ -127,7 +136,11 @@ class RunLog:
         return replace(self, runs=self.runs[1:])
 
     def end(self, now_ms: int, outcome: Outcome, error: BaseException | None = None) -> RunLog:
-        text = None if error is None else f"{type(error).__name__}: {error}"[:ERROR_MAX_CHARACTERS].encode(errors="replace").decode()
+        text = (
+            None
+            if error is None
+            else f"{type(error).__name__}: {error}"[:ERROR_MAX_CHARACTERS].encode(errors="replace").decode()
+        )
         ended = replace(self.runs[0], ended=at(now_ms), outcome=outcome, error=text)
         return replace(self, runs=(ended, *self.runs[1:]), error=text or self.error)
 
@@ -180,7 +193,9 @@ def _text(value: Any) -> Any:
 
 
 def _foreign(key: str) -> UsageError:
-    return UsageError(f"the record {key!r} was not written by a schedule", "give the schedule another name, or delete it")
+    return UsageError(
+        f"the record {key!r} was not written by a schedule", "give the schedule another name, or delete it"
+    )
 
 
 def ms_of(moment: datetime) -> int:
@@ -196,5 +211,7 @@ async def change_control(store: Store, name: str, change: Change) -> None:
         newest, found = await store.get(log_key(name)), await store.get(control_key(name))
         wanted = change(Control.read(name, found), newest, round(store.now() * 1000))
         with contextlib.suppress(VersionConflictError):
-            await settled(store.records.put(control_key(name), wanted.encode(), expected_version=found.version if found else 0))
+            await settled(
+                store.records.put(control_key(name), wanted.encode(), expected_version=found.version if found else 0)
+            )
             return

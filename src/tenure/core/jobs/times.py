@@ -101,7 +101,9 @@ def zone_of(value: object) -> tzinfo:
     """Return a time zone by its name, or the one that was given. Raises UsageError for anything else."""
     if isinstance(value, timezone) and _is_local_season(value):
         # From ``datetime.now().astimezone()``. Processes that started in summer and in winter would both run a daily job.
-        raise UsageError(f"timezone={value} is only today's offset of the local time zone", 'give its name, such as "Europe/Berlin"')
+        raise UsageError(
+            f"timezone={value} is only today's offset of the local time zone", 'give its name, such as "Europe/Berlin"'
+        )
     if isinstance(value, tzinfo):
         # A zone of pytz keeps its offset across a change of the clocks. Its name gives the right one.
         name = getattr(value, "zone", None)
@@ -126,12 +128,18 @@ class Plan:
         UsageError: a bad argument. The message names the field, the value and the unit.
     """
 
-    def __init__(self, every: object, cron: object, jitter: object, catch_up: object, zone: tzinfo = timezone.utc) -> None:
+    def __init__(
+        self, every: object, cron: object, jitter: object, catch_up: object, zone: tzinfo = timezone.utc
+    ) -> None:
         if (every is None) == (cron is None):
             raise UsageError("a schedule needs either every= or cron=", "give one of them")
         if catch_up not in get_args(CatchUp):
             raise UsageError(f"catch_up={catch_up!r} is not known", 'give "latest", "none" or "all"')
-        self.every_ms = None if every is None else arguments.duration_ms(every, "every", SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS)
+        self.every_ms = (
+            None
+            if every is None
+            else arguments.duration_ms(every, "every", SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS)
+        )
         self._ticks: Every | Cron = Cron(cron, zone) if self.every_ms is None else Every(self.every_ms)
         self.cron = None if cron is None else str(cron)
         self.jitter_ms = arguments.duration_ms(jitter, "jitter", 0, SCHEDULE_JITTER_MAX_MS)

@@ -71,11 +71,17 @@ class AsyncJobs:
             raise UsageError(f"state={state!r} is not known", f"give one of {', '.join(get_args(State))}")
         kind = "done" if state in ("done", "cancelled") else "open"
         store = self._store
-        listed = [name] if name is not None else [key.split("/")[2] async for key, _ in store.rows(store.records.list(f"job/{kind}/"))]
+        listed = (
+            [name]
+            if name is not None
+            else [key.split("/")[2] async for key, _ in store.rows(store.records.list(f"job/{kind}/"))]
+        )
         found: list[RunState] = []
         for each in sorted(set(listed)):
             ledger = Ledger(self._coordinator, each)
-            found += await _ended_runs(ledger) if kind == "done" else [run.shown(each) for run in await open_runs(ledger)]
+            found += (
+                await _ended_runs(ledger) if kind == "done" else [run.shown(each) for run in await open_runs(ledger)]
+            )
         return (run for run in found if state in (None, run.state))
 
     async def resolve(
@@ -99,17 +105,23 @@ class AsyncJobs:
             raise UsageError("a step that is done needs no new key", "give done=False, or leave new_key out")
         if not done and result is not None:
             raise UsageError("a step that is not done has no result", "give done=True, or leave result out")
-        verdict = Verdict(done, "person", ledger.now(), as_json(result, "the result", RESULT_MAX_BYTES), new_key=new_key)
+        verdict = Verdict(
+            done, "person", ledger.now(), as_json(result, "the result", RESULT_MAX_BYTES), new_key=new_key
+        )
         run = await _existing(ledger, id)
         if (doubt := run.doubt(name)) is None:
             raise UsageError(f"run {id!r} of {name!r} is {run.state}, not in doubt", "look at it again")
         if token not in (None, doubt.token):
-            raise VersionConflictError(f"run {id!r} is in doubt about the call with token {doubt.token}, not {token}", "check that call")
+            raise VersionConflictError(
+                f"run {id!r} is in doubt about the call with token {doubt.token}, not {token}", "check that call"
+            )
         stands = await ledger.decide(ledger.verdict_key(run, doubt.key, doubt.token), verdict)
         await ledger.ring()
         if replace(stands, at=verdict.at, by="person") != verdict:
             answer = "done" if stands.done else "not done"
-            raise VersionConflictError(f"run {id!r} has an answer already: {answer}, from a {stands.by}", "that answer stands")
+            raise VersionConflictError(
+                f"run {id!r} has an answer already: {answer}, from a {stands.by}", "that answer stands"
+            )
 
     async def twice(self, name: str | None = None) -> list[Doubt]:
         """The calls that may have happened twice, oldest first. A sender lists its call here if it wakes up and was overruled.
@@ -179,7 +191,11 @@ class AsyncJobs:
             raise UsageError(f"{name!r} has no versions: its kind is {about.kind}", "leave below out")
 
         def paused(control: Control, *_: object) -> Control:
-            return replace(control, paused=True, pauses=control.pauses + 1) if lowest is None else replace(control, below=lowest)
+            return (
+                replace(control, paused=True, pauses=control.pauses + 1)
+                if lowest is None
+                else replace(control, below=lowest)
+            )
 
         await change_control(self._store, name, paused)
         if about.kind == "schedule":
@@ -219,7 +235,9 @@ class AsyncJobs:
             await self._store.sleep(pause)
             if (about := await self._store.read(About, about_key(name))) is not None:
                 return about
-        raise UsageError(f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names")
+        raise UsageError(
+            f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names"
+        )
 
 
 async def _existing(ledger: Ledger, id: str) -> RunRecord:
@@ -230,7 +248,9 @@ async def _existing(ledger: Ledger, id: str) -> RunRecord:
 
 
 async def _ended_runs(ledger: Ledger) -> list[RunState]:
-    markers = sorted((marker for _, marker in await ledger.all(Marker, ledger.prefix("done"))), key=lambda marker: marker.at)
+    markers = sorted(
+        (marker for _, marker in await ledger.all(Marker, ledger.prefix("done"))), key=lambda marker: marker.at
+    )
     return [marker.shown(ledger.name) for marker in markers]
 
 

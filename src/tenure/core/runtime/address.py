@@ -43,10 +43,15 @@ class Address:
             if not path:
                 raise UsageError(f"{what} {text!r} names no path", _FORMS)
             if len(path.encode()) > UNIX_PATH_MAX_BYTES:
-                raise UsageError(f"{what} {text!r}: the path is longer than {UNIX_PATH_MAX_BYTES} bytes", "choose a shorter path")
+                raise UsageError(
+                    f"{what} {text!r}: the path is longer than {UNIX_PATH_MAX_BYTES} bytes", "choose a shorter path"
+                )
             return cls(path=path)
         if any(char in ";," or char.isspace() for char in text):
-            raise UsageError(f"{what} {text!r} looks like several", "separate addresses by commas, where several are taken; " + _FORMS)
+            raise UsageError(
+                f"{what} {text!r} looks like several",
+                "separate addresses by commas, where several are taken; " + _FORMS,
+            )
         if text.startswith("["):
             host, bracket, rest = text[1:].partition("]")
             if not bracket or not rest.startswith(":"):
@@ -66,7 +71,9 @@ class Address:
         if not host:
             raise UsageError(f"{what} {text!r} has no host", _FORMS)
         if "%" in host:
-            raise UsageError(f"{what} {text!r} has a zone, and means another host on each machine", "use one that is not link-local")
+            raise UsageError(
+                f"{what} {text!r} has a zone, and means another host on each machine", "use one that is not link-local"
+            )
         if not (port_text.isascii() and port_text.isdigit()) or int(port_text) > 65_535:
             raise UsageError(f"{what} {text!r}: the port is not a number from 0 to 65535", _FORMS)
         return cls(host=host.lower(), port=int(port_text))

@@ -24,7 +24,9 @@ from tenure.core.errors import UsageError
 # A timer may be this late after the machine was suspended.
 TIMER_TRUSTED_S = 60.0
 
-boot_clock: Callable[[], float] = functools.partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+boot_clock: Callable[[], float] = functools.partial(
+    time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+)
 """Return seconds on a monotonic clock that counts suspension: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
 

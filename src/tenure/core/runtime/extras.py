@@ -19,4 +19,6 @@ def extra(name: str) -> Iterator[None]:
         yield
     except ModuleNotFoundError as error:
         package = str(error.name).partition(".")[0]
-        raise MissingExtra(f"the package {package} is not installed", f"install it with: pip install 'tenure[{name}]'") from None
+        raise MissingExtra(
+            f"the package {package} is not installed", f"install it with: pip install 'tenure[{name}]'"
+        ) from None

@@ -66,7 +66,9 @@ class IoThread(Generic[E_co]):
         asyncio.set_event_loop(self._loop)
         resolvers: list[threading.Thread] = []
         self._loop.set_default_executor(
-            concurrent.futures.ThreadPoolExecutor(None, "tenure-resolver", lambda: resolvers.append(threading.current_thread()))
+            concurrent.futures.ThreadPoolExecutor(
+                None, "tenure-resolver", lambda: resolvers.append(threading.current_thread())
+            )
         )
         try:
             self._loop.run_forever()
@@ -118,7 +120,10 @@ class IoService(Generic[T]):
     """
 
     def __init__(
-        self, io: IoThread[Any], begin: Callable[[], Coroutine[Any, Any, T]], end: Callable[[T], Coroutine[Any, Any, None]]
+        self,
+        io: IoThread[Any],
+        begin: Callable[[], Coroutine[Any, Any, T]],
+        end: Callable[[T], Coroutine[Any, Any, None]],
     ) -> None:
         self._begin = begin
         self._end = end

@@ -14,7 +14,11 @@ def loader(module: str, homes: Mapping[str, str]) -> Callable[[str], object]:
     Args:
         homes: for each module below ``tenure``, its names, separated by spaces. ``public=own`` gives one another name.
     """
-    found = {name.partition("=")[0]: (home, name.rpartition("=")[2]) for home, names in homes.items() for name in names.split()}
+    found = {
+        name.partition("=")[0]: (home, name.rpartition("=")[2])
+        for home, names in homes.items()
+        for name in names.split()
+    }
 
     def load(name: str) -> object:
         own = sys.modules[module]

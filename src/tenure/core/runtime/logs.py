@@ -128,7 +128,9 @@ class BackgroundThread:
 
 def _new_thread() -> BackgroundThread:
     hint = "the log handlers of this program do not keep up"
-    return BackgroundThread("tenure-log", QUEUED_MAX, lambda count: logger.warning("log.dropped records=%d hint=%s", count, hint))
+    return BackgroundThread(
+        "tenure-log", QUEUED_MAX, lambda count: logger.warning("log.dropped records=%d hint=%s", count, hint)
+    )
 
 
 _threads: Final = PerProcess(_new_thread)

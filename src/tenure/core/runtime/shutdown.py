@@ -30,7 +30,9 @@ class Shutdown(ExitHook):
         at_close: called on the I/O thread once nothing is sent any more.
     """
 
-    def __init__(self, loop: CallLoop, held: HeldLeases, io: IoThread[Any] | None, at_close: Callable[[], object] | None) -> None:
+    def __init__(
+        self, loop: CallLoop, held: HeldLeases, io: IoThread[Any] | None, at_close: Callable[[], object] | None
+    ) -> None:
         self._loop = loop
         self._held = held
         self._io = io

@@ -117,7 +117,9 @@ class ThreadWaiter:
         # Signals interrupt the lock without a timeout. The timeout is only for a dead I/O thread.
         while not self.patience(ALIVE_CHECK_S):
             if not alive() and not self.done:
-                raise Indeterminate("the client's I/O thread has ended", "close the coordinator, and report this", retryable=False)
+                raise Indeterminate(
+                    "the client's I/O thread has ended", "close the coordinator, and report this", retryable=False
+                )
         return self.take()
 
     def take(self) -> Any:

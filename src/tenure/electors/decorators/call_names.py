@@ -41,9 +41,7 @@ class CallName:
         try:
             self._shown = inspect.signature(function)
         except (TypeError, ValueError):
-            raise UsageError(
-                f"{shown} has no signature", "decorate a function of your own that calls it"
-            ) from None
+            raise UsageError(f"{shown} has no signature", "decorate a function of your own that calls it") from None
         # An inner decorator may add arguments that the function's own signature shows.
         self._taken = _own_signature(function, self._shown)
         self._ask: Callable[..., str] | None = None

@@ -52,7 +52,11 @@ class AsyncResultDecorator(Protocol):
 
 @overload
 def leader_only(
-    elector: OrFunction[LeaderElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[False] = False
+    elector: OrFunction[LeaderElector],
+    name: NameSource,
+    *,
+    failure_mode: FailureMode = "raise",
+    result: Literal[False] = False,
 ) -> Decorator: ...
 @overload
 def leader_only(
@@ -60,11 +64,19 @@ def leader_only(
 ) -> ResultDecorator: ...
 @overload
 def leader_only(
-    elector: OrFunction[AsyncLeaderElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[False] = False
+    elector: OrFunction[AsyncLeaderElector],
+    name: NameSource,
+    *,
+    failure_mode: FailureMode = "raise",
+    result: Literal[False] = False,
 ) -> AsyncDecorator: ...
 @overload
 def leader_only(
-    elector: OrFunction[AsyncLeaderElector], name: NameSource, *, failure_mode: FailureMode = "raise", result: Literal[True]
+    elector: OrFunction[AsyncLeaderElector],
+    name: NameSource,
+    *,
+    failure_mode: FailureMode = "raise",
+    result: Literal[True],
 ) -> AsyncResultDecorator: ...
 def leader_only(
     elector: OrFunction[LeaderElector] | OrFunction[AsyncLeaderElector],
@@ -99,6 +111,10 @@ def leader_only(
     ...     report("eu")
     'report-eu'
     """
-    if not isinstance(elector, (LeaderElector, AsyncLeaderElector)) and (isinstance(elector, type) or not callable(elector)):
-        raise UsageError(f"the elector of a decorator is {type(elector).__name__}", "give a LeaderElector or an AsyncLeaderElector")
+    if not isinstance(elector, (LeaderElector, AsyncLeaderElector)) and (
+        isinstance(elector, type) or not callable(elector)
+    ):
+        raise UsageError(
+            f"the elector of a decorator is {type(elector).__name__}", "give a LeaderElector or an AsyncLeaderElector"
+        )
     return decorator(elector, name, failure_mode, result)

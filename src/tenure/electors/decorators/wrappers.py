@@ -83,7 +83,9 @@ class _DecoratedFunction:
         return Skipped("unavailable") if self.result else None
 
 
-def decorator(elector: Any, name: NameSource, failure_mode: FailureMode, result: bool) -> Callable[[Function], Function]:
+def decorator(
+    elector: Any, name: NameSource, failure_mode: FailureMode, result: bool
+) -> Callable[[Function], Function]:
     """Return the decorator for one function. See ``tenure.electors.decorators.decorators.leader_only``."""
     if failure_mode not in get_args(FailureMode):
         raise UsageError(f"failure_mode={failure_mode!r} is not known", 'give "raise", "skip" or "run_anyway"')
@@ -91,7 +93,9 @@ def decorator(elector: Any, name: NameSource, failure_mode: FailureMode, result:
         raise UsageError(f"result is {type(result).__name__}", "give True or False")
 
     def decorate(function: Function) -> Function:
-        in_tasks = inspect.iscoroutinefunction(function) if callable(elector) else isinstance(elector, AsyncLeaderElector)
+        in_tasks = (
+            inspect.iscoroutinefunction(function) if callable(elector) else isinstance(elector, AsyncLeaderElector)
+        )
         wrap = _wrapper_for(function, in_tasks)
         return wrap(_DecoratedFunction(elector, name, failure_mode, result, function), function)
 

@@ -115,13 +115,18 @@ class LeaderCommand(BaseCommand):
         wait = options.pop("tenure_wait", 0.0)
         try:
             _project._open()
-            elector = LeaderElector(coordinator, ElectionOptions(wait_time=wait, lease_time=self.lease_time, auto_extend=True))
+            elector = LeaderElector(
+                coordinator, ElectionOptions(wait_time=wait, lease_time=self.lease_time, auto_extend=True)
+            )
             ended = elector.run_if_leader_result(name, functools.partial(super().execute, *args, **options))
         except CoordinationError as error:
             raise CommandError(str(error), returncode=EXIT_UNAVAILABLE) from error
         match ended:
             case Skipped(holder=holder):
-                raise CommandError(f"This command runs already: {holder or 'another process'} leads {name!r}.", returncode=EXIT_NOT_LEADER)
+                raise CommandError(
+                    f"This command runs already: {holder or 'another process'} leads {name!r}.",
+                    returncode=EXIT_NOT_LEADER,
+                )
             case ActionFailed(cause=cause):
                 raise cause
             case LeaseLost(cause=cause):

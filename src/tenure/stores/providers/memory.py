@@ -34,7 +34,10 @@ class MemoryStore(Store):
 
     def open(self, timeout: float) -> Promises:
         if self._table.process is not this_process():
-            raise UsageError("memory: keeps its leases in one process, and this is a forked child", "use sqlite:///FILE between processes")
+            raise UsageError(
+                "memory: keeps its leases in one process, and this is a forked child",
+                "use sqlite:///FILE between processes",
+            )
         return Promises("memory", wakes="push", poll_interval=0.05)
 
     def read(self, key: str, timeout: float) -> Seen:

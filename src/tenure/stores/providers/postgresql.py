@@ -63,8 +63,12 @@ _ROW: Final = "namespace = $1 AND key = $2"
 _LIMIT: Final = b"SELECT set_config('lock_timeout', '1s', true)"
 _ALLOWED: Final = "EXISTS (SELECT FROM tenure_epoch)"
 _READ: Final = f"SELECT value, version, {_FACTS} FROM (SELECT) one LEFT JOIN tenure_documents ON {_ROW}"
-_INSERT: Final = f"INSERT INTO tenure_documents SELECT $1, $2, $3, $4::bigint, $5 WHERE {_ALLOWED} ON CONFLICT DO NOTHING"
-_UPDATE: Final = f"UPDATE tenure_documents SET version = $3, token = $4, value = $5 WHERE {_ROW} AND version = $6 AND {_ALLOWED}"
+_INSERT: Final = (
+    f"INSERT INTO tenure_documents SELECT $1, $2, $3, $4::bigint, $5 WHERE {_ALLOWED} ON CONFLICT DO NOTHING"
+)
+_UPDATE: Final = (
+    f"UPDATE tenure_documents SET version = $3, token = $4, value = $5 WHERE {_ROW} AND version = $6 AND {_ALLOWED}"
+)
 _DELETE: Final = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = $3 AND {_ALLOWED}"
 _SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
     WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT {PAGE}"""
@@ -85,7 +89,9 @@ class _Refused(Unavailable):
     state: bytes | None = None
 
 
-def _execute(connection: psycopg.Connection[Any], sql: str, values: tuple[object, ...], timeout: float) -> list[list[Any]]:
+def _execute(
+    connection: psycopg.Connection[Any], sql: str, values: tuple[object, ...], timeout: float
+) -> list[list[Any]]:
     """Return the rows of the last statement, as bytes."""
     pq, until, poll = connection.pgconn, time.monotonic() + timeout, select.poll()
 
@@ -127,7 +133,9 @@ def _execute(connection: psycopg.Connection[Any], sql: str, values: tuple[object
             refused.state = state
             raise refused
         else:
-            rows = [[result.get_value(row, column) for column in range(result.nfields)] for row in range(result.ntuples)]
+            rows = [
+                [result.get_value(row, column) for column in range(result.nfields)] for row in range(result.ntuples)
+            ]
 
 
 class PostgresStore(Store):
@@ -164,7 +172,9 @@ class PostgresStore(Store):
                 return _execute(connection, sql, values, timeout)
         except _Refused as error:
             if error.state in _FORBIDDEN:
-                raise UsageError(error.detail, f"let an administrator run this, which tenure init --print also shows:\n{SETUP}") from None
+                raise UsageError(
+                    error.detail, f"let an administrator run this, which tenure init --print also shows:\n{SETUP}"
+                ) from None
             raise
 
     def open(self, timeout: float) -> Promises:
@@ -187,7 +197,8 @@ class PostgresStore(Store):
         warnings = {
             "A pooler lies between, so waiters poll. Connect directly for a quicker hand-over": pooled,
             "A crash loses confirmed writes. Set fsync and synchronous_commit to on": lazy == b"t",
-            "A failover loses the writes that a replica lacks. Set synchronous_standby_names if no job may repeat": lagging == b"t",
+            "A failover loses the writes that a replica lacks. Set synchronous_standby_names if no job may repeat": lagging
+            == b"t",
         }
         return Promises(
             "postgresql",

@@ -49,7 +49,9 @@ return swapped .. ' ' .. now[1] .. ' ' .. now[2] .. ' ' .. born .. history .. ' 
 """
 _DIGEST: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 # What the versions of Redis, and hosted servers, say of a command that they withhold.
-_WITHHELD: Final = re.compile("unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I)
+_WITHHELD: Final = re.compile(
+    "unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I
+)
 
 Address = tuple[str, int]
 
@@ -76,10 +78,19 @@ class RedisStore(Store):
         self._service, path = "", parts.path
         if variant == "sentinel":
             self._service, _, path = path.strip("/").partition("/")
-        if variant not in ("", "sentinel") or (variant and not self._service) or not (path.strip("/") or "0").isdecimal():
-            raise UsageError("the URL cannot be read", "give redis://HOST:PORT/DB or redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB")
+        if (
+            variant not in ("", "sentinel")
+            or (variant and not self._service)
+            or not (path.strip("/") or "0").isdecimal()
+        ):
+            raise UsageError(
+                "the URL cannot be read", "give redis://HOST:PORT/DB or redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB"
+            )
         port = SENTINEL_PORT if variant else 6379
-        self._seeds = [(each.hostname or "localhost", each.port or port) for each in (urlsplit(f"//{host}") for host in hosts.split(","))]
+        self._seeds = [
+            (each.hostname or "localhost", each.port or port)
+            for each in (urlsplit(f"//{host}") for host in hosts.split(","))
+        ]
         given = redis.connection.parse_url(f"{scheme}://{credentials}{at}host/{path.strip('/')}?{parts.query}")  # type: ignore[no-untyped-call]
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
         if "ssl_cert_reqs" in given:
@@ -96,7 +107,13 @@ class RedisStore(Store):
         self._connections: Connections[Any] = Connections(self._connect, lambda connection: connection.disconnect())
 
     def _dial(self, address: Address, timeout: float, **others: object) -> Any:
-        options = {**self._options, "host": address[0], "port": address[1], "socket_timeout": timeout, "socket_connect_timeout": timeout}
+        options = {
+            **self._options,
+            "host": address[0],
+            "port": address[1],
+            "socket_timeout": timeout,
+            "socket_connect_timeout": timeout,
+        }
         connection = self._kind(**{**options, **others})
         try:
             connection.connect()
@@ -140,7 +157,9 @@ class RedisStore(Store):
             raise Unavailable("this server is a replica; give the URL of the primary") from None
         except redis.ResponseError as error:
             if isinstance(error, redis.exceptions.NoPermissionError) or _WITHHELD.search(str(error)):
-                raise UsageError(str(error), f"use a server that has these commands, and allow them: {self.setup()}") from None
+                raise UsageError(
+                    str(error), f"use a server that has these commands, and allow them: {self.setup()}"
+                ) from None
             raise
 
     def _script(self, timeout: float, *arguments: object) -> tuple[bool, Seen]:
@@ -183,7 +202,11 @@ class RedisStore(Store):
         # A replica would answer the scan, too.
         self.read("root", timeout)
         after, flat = self._run(timeout, "HSCAN", self._hash, cursor or 0, "MATCH", f"{prefix}*", "COUNT", 500)
-        found = {key.decode(): _seen(stored, None) for key, stored in zip(flat[::2], flat[1::2], strict=True) if key != b"#born"}
+        found = {
+            key.decode(): _seen(stored, None)
+            for key, stored in zip(flat[::2], flat[1::2], strict=True)
+            if key != b"#born"
+        }
         return found, None if after == b"0" else after
 
     def clear(self, timeout: float) -> None:

@@ -39,13 +39,18 @@ class SqliteStore(Store):
         self._path = os.path.abspath(path)
 
     def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
-        with _in_use, contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection:
+        with (
+            _in_use,
+            contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection,
+        ):
             cursor = connection.execute(sql, {"namespace": self.namespace, **values})
             return cursor.fetchall(), cursor.rowcount
 
     def open(self, timeout: float) -> Promises:
         if not os.path.isdir(os.path.dirname(self._path)):
-            raise UsageError(f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes")
+            raise UsageError(
+                f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes"
+            )
         self._run(TABLE, timeout)
         return Promises("sqlite", poll_interval=1.0)
 
@@ -75,7 +80,9 @@ class SqliteStore(Store):
             f" WHERE namespace = :namespace AND key >= :prefix AND key < :prefix || '~' AND key > :after ORDER BY key LIMIT {PAGE}",
             timeout, prefix=prefix, after=cursor or "",
         )  # fmt: skip
-        return {key: Seen(value, version, None) for key, value, version in rows}, rows[-1][0] if len(rows) == PAGE else None
+        return {key: Seen(value, version, None) for key, value, version in rows}, rows[-1][0] if len(
+            rows
+        ) == PAGE else None
 
     def close(self) -> None:
         """Each call has closed its own connection."""

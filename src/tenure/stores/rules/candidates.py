@@ -22,7 +22,9 @@ def _find(body: Json, node: str) -> Json | None:
     return next((each for each in body.get("candidates", ()) if each["node"] == node), None)
 
 
-def register(rules: LeaseRules, name: str, candidate: Json, ttl_s: float, registration: str, only_if_absent: bool) -> Rule[bool]:
+def register(
+    rules: LeaseRules, name: str, candidate: Json, ttl_s: float, registration: str, only_if_absent: bool
+) -> Rule[bool]:
     """Returns False if ``only_if_absent`` is set, and another registration has this node id."""
     documents = rules.documents
 

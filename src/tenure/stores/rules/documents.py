@@ -76,12 +76,16 @@ def decode(key: str, seen: Seen) -> Json:
     try:
         whole = json.loads(seen.value)
         if whole["format"] > FORMAT:
-            raise ProtocolError(f"the document {key!r} has the newer format {whole['format']}", "upgrade tenure in this process")
+            raise ProtocolError(
+                f"the document {key!r} has the newer format {whole['format']}", "upgrade tenure in this process"
+            )
         if whole["sum"] == _checksum(seen.value.partition(b'"body":')[2][:-1]):
             return dict(whole["body"])
     except (ValueError, TypeError, KeyError, RecursionError):
         pass
-    raise ProtocolError(f"the document {key!r} is damaged", "stop the processes that use it, then delete it from the store")
+    raise ProtocolError(
+        f"the document {key!r} is damaged", "stop the processes that use it, then delete it from the store"
+    )
 
 
 def _keep(cache: OrderedDict[str, T], key: str, value: T) -> None:
@@ -136,7 +140,12 @@ class Documents:
     """
 
     def __init__(
-        self, clock: Callable[[], float], wall: Callable[[], float], entropy: Callable[[int], bytes], clock_step: float, clocks: bool
+        self,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+        entropy: Callable[[int], bytes],
+        clock_step: float,
+        clocks: bool,
     ) -> None:
         self.clock = clock
         self.wall = wall
@@ -173,7 +182,12 @@ class Documents:
         """A promise to stay for so long from now: as a duration, by the store's clock, and by this machine's."""
         now = self.clock()
         by_store = now + self._most + (now - self._read_at) * CLOCK_DRIFT + seconds
-        return {"beat": self.new_id(), "for": round(seconds, 4), "store": round(by_store, 3), "wall": round(self.wall() + seconds, 3)}
+        return {
+            "beat": self.new_id(),
+            "for": round(seconds, 4),
+            "store": round(by_store, 3),
+            "wall": round(self.wall() + seconds, 3),
+        }
 
     def left(self, stamped: Json) -> float:
         """Seconds until a stamp that the store has shown is certainly over.
@@ -221,7 +235,9 @@ class Documents:
         written, text = self.new_id(), _encode(body).encode()
         value = f'{{"format":{FORMAT},"id":"{written}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
         if len(value) > DOCUMENT_MAX_BYTES:
-            raise refused(f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names")
+            raise refused(
+                f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names"
+            )
         _keep(self._sent, key, (value, _copy_body(body)))
         holder = next((each["node"] for each in body.get("holders", ()) if "ended" not in each), "")
         return Document(written, value, body.get("token", 0), wake, holder)

@@ -84,7 +84,9 @@ class Hold:
 
 
 def _rivals(body: Json, mine: Json) -> list[Json]:
-    return [each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])]
+    return [
+        each for each in body.get("holders", ()) if each["slot"] == mine["slot"] or 1 in (each["most"], mine["most"])
+    ]
 
 
 class LeaseRules:
@@ -122,7 +124,11 @@ class LeaseRules:
             return Refusal("again")
         end = done.began + claim.spec.lease_ms / 1000
         hold = Hold(claim.name, entry, self.documents.clock(), end, self.deadline(done, end), done.epoch)
-        earlier = [event for event in done.body["events"] if event["slot"] == entry["slot"] and event["token"] != entry["token"]]
+        earlier = [
+            event
+            for event in done.body["events"]
+            if event["slot"] == entry["slot"] and event["token"] != entry["token"]
+        ]
         hold.previous = earlier[-1] if earlier else None
         yield from self.settle(key, done.body)
         return hold if self.documents.clock() < hold.deadline else Refusal("again")
@@ -164,7 +170,12 @@ class LeaseRules:
         claim.tokens[token] = (documents.clock(), draft.seen.epoch)
         if epoch:
             body["epoch"] = epoch
-        mine = {"id": claim.id, "token": token, "slot": next(slot for slot in itertools.count() if slot not in taken), "node": node}
+        mine = {
+            "id": claim.id,
+            "token": token,
+            "slot": next(slot for slot in itertools.count() if slot not in taken),
+            "node": node,
+        }
         mine.update(most=spec.max_leaders, meta=spec.metadata.decode(), lease=spec.lease_ms / 1000)
         mine.update(documents.stamp(spec.lease_ms / 1000))
         holders.append(mine)
@@ -290,7 +301,9 @@ class LeaseRules:
 
     def _why_gone(self, hold: Hold, body: Json) -> LossReason:
         mine = holder(body, hold.entry["id"]) or {}
-        return LossReason.REVOKED if "revoked" in mine or was_revoked(body, hold.entry["token"]) else LossReason.NOT_HELD
+        return (
+            LossReason.REVOKED if "revoked" in mine or was_revoked(body, hold.entry["token"]) else LossReason.NOT_HELD
+        )
 
     def _come_back(self, hold: Hold, draft: Draft) -> Json | None:
         """Write a holder back that the store has forgotten, unless the name was granted since: the grace period may be off or skipped."""
@@ -368,7 +381,9 @@ class LeaseRules:
                     self.names.drop(body, entry)
             if found:
                 tokens = [entry["token"] for entry in found]
-                body["revocations"] = dict([*body.get("revocations", {}).items(), (revocation, tokens)][-REVOCATIONS_KEPT:])
+                body["revocations"] = dict(
+                    [*body.get("revocations", {}).items(), (revocation, tokens)][-REVOCATIONS_KEPT:]
+                )
                 draft.wake = EVERYBODY
             return len(found)
 

@@ -29,7 +29,9 @@ GROWTH_MAX_BYTES: Final = 160 * 1024
 def check_room(draft: Draft, name: str) -> None:
     """Raises Unavailable if the document must not get another holder or candidate."""
     if len(draft.seen.value or b"") > GROWTH_MAX_BYTES:
-        raise refused(f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names")
+        raise refused(
+            f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names"
+        )
 
 
 def holder(body: Json, acquisition: str) -> Json | None:

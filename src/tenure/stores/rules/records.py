@@ -64,7 +64,13 @@ class RecordWrite:
                 return self._result(version)
             bound = body.get("name", "")
             if bound and (hold is None or hold.name != bound):
-                raise fenced_error(self.about, bound, hold.name if hold else "", hold.entry["token"] if hold else 0, self.expected_version)
+                raise fenced_error(
+                    self.about,
+                    bound,
+                    hold.name if hold else "",
+                    hold.entry["token"] if hold else 0,
+                    self.expected_version,
+                )
             if hold is not None:
                 self._count(hold)
                 if known is None:
@@ -101,7 +107,10 @@ class RecordWrite:
         recent, before = body.get("recent", {}), self.sent_on[1]
         self.sent_on = None
         if self.id not in recent and len(recent) == RECENT_KEPT and min(recent.values()) > before:
-            raise Indeterminate(f"{self.about}: the answer was lost, and others have written the record since", "read it, and decide again")
+            raise Indeterminate(
+                f"{self.about}: the answer was lost, and others have written the record since",
+                "read it, and decide again",
+            )
         return int(recent.get(self.id, 0))
 
     def _last_written(self, now: float) -> tuple[Seen, float] | None:
@@ -120,7 +129,10 @@ class RecordWrite:
         if (yield from rules.renew(hold, 0.0)) is None:
             return
         if self.sent_on is not None:
-            raise Indeterminate(f"{self.about}: the answer was lost, and the lease is over", "the next holder sees whether it was written")
+            raise Indeterminate(
+                f"{self.about}: the answer was lost, and the lease is over",
+                "the next holder sees whether it was written",
+            )
         raise fenced_error(self.about, bound, hold.name, hold.entry["token"])
 
     def _written(self, body: Json, version: int) -> Json:
