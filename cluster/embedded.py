@@ -161,20 +161,8 @@ def join(
         CoordinationError: the data directory is damaged, or the node had to stop (a full disk, a removal from the raft group).
     """
     config = node_config(
-        listen,
-        peers,
-        single,
-        data_dir,
-        ephemeral,
-        durability,
-        secret,
-        tls,
-        insecure,
-        advertise,
-        election,
-        metrics,
-        metrics_names,
-    )
+        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
+    )  # fmt: skip
     patience_s = limit_s(ready_timeout, "ready_timeout")
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)

@@ -475,8 +475,8 @@ def test_step_without_room_for_its_result_is_not_called(
 ) -> None:
     done: list[object] = []
     job = tenure.job(tenure_local, "job")(
-        lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)]
-    )  # type: ignore[func-returns-value]
+        lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)]  # type: ignore[func-returns-value]
+    )
     assert ("no room" in str(job.run("a").error), len(done)) == (True, most)
 
 

@@ -189,8 +189,9 @@ def test_while_a_restored_group_waits_nobody_is_told_that_the_name_is_held() -> 
         beginning = new_group_state(backup, ["local"])
         assert beginning.wait_ms == 800
         done = asyncio.run_coroutine_threadsafe(
-            _begin(server, beginning.state), raft_of(coordinator).dispatcher._env._loop
-        )  # type: ignore[attr-defined]
+            _begin(server, beginning.state),
+            raft_of(coordinator).dispatcher._env._loop,  # type: ignore[attr-defined]
+        )
         done.result(5)
         assert 0 < coordinator.status().grants_in <= 0.8
         for wait_time in (0.0, 0.1):

@@ -1,4 +1,4 @@
-"""A fault of its own: all nodes are gone, and a new group begins with a backup from before, while holders that it does not know still run."""
+"""A fault: all nodes are gone, and a new group begins with a backup from before, while holders that it does not know still run."""
 
 from __future__ import annotations
 

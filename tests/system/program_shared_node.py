@@ -1,4 +1,4 @@
-"""A process that takes a seat by ``join_or_connect`` and says so, until its standard input ends. With ``fork`` its child takes a seat too."""
+"""A process that takes a seat by ``join_or_connect`` and says so, until its input ends. With ``fork`` its child takes a seat too."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import subprocess
 import sys
 import time
@@ -41,15 +42,8 @@ def test_each_tenant_is_served_again_after_a_kill(
         (tmp_path / "next").replace(tmp_path / "wanted")
 
     def start() -> None:
-        command = [
-            sys.executable,
-            "-m",
-            "tests.system.program_supervisor",
-            tenure_group.endpoints,
-            str(tmp_path),
-            *spread,
-        ]
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, env=environ())
+        program = [sys.executable, "-m", "tests.system.program_supervisor", tenure_group.endpoints, str(tmp_path)]
+        process = subprocess.Popen([*program, *spread], stdin=subprocess.PIPE, env=environ())
         running[process.pid] = process
 
     def served(name: str) -> list[int]:
@@ -60,9 +54,8 @@ def test_each_tenant_is_served_again_after_a_kill(
         seen = {name: len(served(name)) for name in names}
         until = time.monotonic() + within_s
         for name in names:
-            eventually(
-                lambda name=name: len(served(name)) > seen[name] + 1, until - time.monotonic(), f"{name} is served"
-            )  # type: ignore[misc]
+            again = functools.partial(lambda name: len(served(name)) > seen[name] + 1, name)
+            eventually(again, until - time.monotonic(), f"{name} is served")
 
     want()
     observer = tenure.connect(tenure_group.endpoints)
@@ -82,9 +75,8 @@ def test_each_tenant_is_served_again_after_a_kill(
             names.append(f"tenant-{tenants + turn}")
             want()
             all_served_again(20.0)
-            eventually(
-                lambda gone=gone: observer.state(f"supervisor/{gone}").status == "free", 20.0, f"{gone} is released"
-            )  # type: ignore[misc]
+            free = functools.partial(lambda name: observer.state(name).status == "free", f"supervisor/{gone}")
+            eventually(free, 20.0, f"{gone} is released")
             runs = len(served(gone))
             eventually(lambda at=killed_at + pause_s: time.monotonic() >= at, pause_s + 10.0, "the next kill is due")  # type: ignore[misc]
             assert len(served(gone)) <= runs + 1, f"{gone} is no longer wanted"
