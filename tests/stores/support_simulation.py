@@ -23,12 +23,13 @@ from tenure.core.promises import Promises
 from tenure.core.values import Outcome
 from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.holding import DefaultTimeout, Holding, StoreLease
-from tenure.stores.rules.documents import Documents, Read, Rule, Scan, Swap, decode
+from tenure.stores.rules.documents import Documents, Rule, Scan, decode
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import RecordWrite, record_in
 from tenure.stores.rules.sweep import sweep
 from tenure.stores.runner import StoreLoop, Task
+from tenure.stores.store import Read, Swap
 from tests.history import checker
 from tests.history.calls import read_calls, read_holds
 from tests.history.record_checker import check_records

@@ -4,6 +4,6 @@ To add a store, write a ``Store``, name it in the entry point group ``tenure.sto
 """
 
 from tenure.stores.connections import Connections
-from tenure.stores.store import FIRST_EPOCH, Document, Seen, Store
+from tenure.stores.store import FIRST_EPOCH, Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
-__all__ = ["FIRST_EPOCH", "Connections", "Document", "Seen", "Store"]
+__all__ = ["FIRST_EPOCH", "Answer", "Connections", "Document", "EpochInfo", "Read", "Seen", "Store", "Swap"]

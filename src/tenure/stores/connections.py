@@ -50,6 +50,10 @@ class Connections(Generic[C]):
         if self.closed:
             self._drop()
 
+    def trim(self) -> None:
+        """Close all idle connections except the one that was used last."""
+        self._drop(keep=1)
+
     def close(self) -> None:
         """Close the idle connections now, and the others when they come back."""
         self.closed = True
@@ -66,9 +70,10 @@ class Connections(Generic[C]):
         except Exception as error:
             raise Unavailable(str(error) or type(error).__name__) from None
 
-    def _drop(self, *lent: C) -> None:
+    def _drop(self, *lent: C, keep: int = 0) -> None:
         with self._lock:
-            idle, self._idle = self._idle, []
+            surplus = max(0, len(self._idle) - keep)
+            idle, self._idle = self._idle[:surplus], self._idle[surplus:]
         for connection in (*lent, *idle):
             with contextlib.suppress(Exception):
                 self._disconnect(connection)

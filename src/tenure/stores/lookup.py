@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from tenure.core.errors import UsageError
-from tenure.stores.store import Store
+from tenure.stores.store import MAX_CONNECTIONS, Store
 
 ENTRY_POINTS: Final = "tenure.stores"
 NAMESPACE: Final = "default"
@@ -45,6 +45,7 @@ class Target:
         shown: the URL without credentials and parameters.
         grace_s: see ``Promises.grace``.
         clocks: whether two wall clocks that agree may end a lease.
+        max_connections: the largest number of connections that one coordinator opens in one process.
     """
 
     url: str = field(repr=False)
@@ -53,11 +54,12 @@ class Target:
     namespace: str
     grace_s: float
     clocks: bool
+    max_connections: int
 
     def store(self) -> Store:
         """Make a store that is not open yet. Raises UsageError for a URL that the provider cannot read."""
         try:
-            return self.provider(self.url, self.namespace)
+            store = self.provider(self.url, self.namespace)
         except UsageError as error:
             raise type(error)(self.redact(error.detail), self.redact(error.hint)) from None
         except ValueError:
@@ -65,6 +67,8 @@ class Target:
             raise UsageError(
                 f"the URL of {self.shown} cannot be read", "percent-encode special characters in its password"
             ) from None
+        store.max_connections = self.max_connections
+        return store
 
     def redact(self, text: str) -> str:
         """Return ``text`` without the secrets of the URL."""
@@ -91,7 +95,7 @@ def find(url: str, namespace: str | None = None) -> Target:
     others = []
     for parameter in filter(None, query.split("&")):
         name, _, value = parameter.partition("=")
-        if name in ("namespace", "grace", "clocks"):
+        if name in ("namespace", "grace", "clocks", "max_connections"):
             own[name] = unquote(value)
         else:
             others.append(parameter)
@@ -107,7 +111,16 @@ def find(url: str, namespace: str | None = None) -> Target:
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
     # After a question mark, an @ may end a password that is not percent-encoded, or lie inside one.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
-    return Target(rest, shown, _provider(scheme), namespace, _grace_s(own.get("grace")), own.get("clocks") != "none")
+    grace_s, limit = _grace_s(own.get("grace")), _max_connections(own.get("max_connections"))
+    return Target(rest, shown, _provider(scheme), namespace, grace_s, own.get("clocks") != "none", limit)
+
+
+def _max_connections(text: str | None) -> int:
+    if text is None:
+        return MAX_CONNECTIONS
+    if not re.fullmatch(r"[1-9]\d{0,8}", text):
+        raise UsageError("max_connections must be an integer of at least 1", f"the default is {MAX_CONNECTIONS}")
+    return int(text)
 
 
 def _grace_s(text: str | None) -> float:

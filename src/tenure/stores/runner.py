@@ -23,8 +23,9 @@ from tenure.core.runtime.env import Timer, Timers
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.core.runtime.waiters import Awaited, TaskWaiter
 from tenure.stores.lookup import Target
-from tenure.stores.rules.documents import Pause, Read, Request, Rule, Scan, Swap, Turn
+from tenure.stores.rules.documents import Pause, Request, Rule, Scan, Turn
 from tenure.stores.rules.names import EVERYBODY
+from tenure.stores.store import Read, Swap
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ Knows: keys, bytes and versions. Must not know: leases, or what a document means
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from tenure.core.errors import UsageError
@@ -14,6 +14,8 @@ from tenure.core.promises import Promises
 
 DOCUMENT_MAX_BYTES: Final = 200 * 1024
 KEY_MAX_BYTES: Final = 260
+MAX_CONNECTIONS: Final = 5
+BATCH_MAX_REQUESTS: Final = 64
 FIRST_EPOCH: Final = "first:"
 """An epoch that starts with this text says that the store has forgotten nothing since it was created. No grace period is needed."""
 
@@ -26,12 +28,14 @@ class Seen(NamedTuple):
         version: None if the key is absent. Otherwise anything that can be compared with ``==``, and never comes back for another value.
         now: the store's wall clock during the call, in seconds since 1970. ``read`` must give it; ``swap`` and ``scan`` may give None.
         epoch: changes whenever the store may have forgotten a write. Read it in the same step as the value. Empty: the store cannot tell.
+        blocked: the swap was refused because a transaction that is fenced with one of ``Document.fences`` is still open.
     """
 
     value: bytes | None
     version: object | None
     now: float | None
     epoch: str = ""
+    blocked: bool = False
 
 
 class Document(NamedTuple):
@@ -43,6 +47,9 @@ class Document(NamedTuple):
         token: the newest fencing token in the document, or 0.
         wake: if it is not empty, pass it to all listeners after the write. It has no spaces.
         holder: who holds the name, for the store's own tools. It may be empty.
+        durable: False if tenure can tolerate losing this write in a crash, so the store need not wait for its disk.
+        fences: tokens of former holders. Refuse the swap with ``Seen.blocked`` while a transaction that is fenced with one of them is
+            open. This is always empty unless the store has ``fences_transactions``.
     """
 
     id: str
@@ -50,12 +57,53 @@ class Document(NamedTuple):
     token: int = 0
     wake: str = ""
     holder: str = ""
+    durable: bool = True
+    fences: tuple[int, ...] = ()
+
+
+class Read(NamedTuple):
+    """The arguments of ``Store.read``, as part of a batch."""
+
+    key: str
+
+
+class Swap(NamedTuple):
+    """The arguments of ``Store.swap``, as part of a batch."""
+
+    key: str
+    version: object | None
+    new: Document | None
+
+
+Answer = Seen | tuple[bool, Seen] | Exception
+"""The outcome of one request in a batch: what ``read`` or ``swap`` would have returned or raised."""
+
+
+class EpochInfo(NamedTuple):
+    """What a store knows about the event that started an epoch. Times are by the store's clock, in seconds since 1970.
+
+    Attributes:
+        epoch: the epoch that these facts describe.
+        began: when the event happened, or None if that is unknown. It may be too late, but it must never be earlier than the last
+            write of the previous epoch.
+        last_write: the time of the namespace's newest write from before the event that still exists, or None if that is unknown.
+            It may be too early, but it must never be too late.
+        database: identifies the data. It changes when the data is emptied or copied logically, as by restoring a dump. Empty: unknown.
+        timeline: changes when a standby is promoted or a backup is recovered, but not at a restart. Empty: unknown.
+    """
+
+    epoch: str
+    began: float | None = None
+    last_write: float | None = None
+    database: str = ""
+    timeline: str = ""
 
 
 class Store(ABC):
     """One process's way to the documents of one namespace.
 
-    Methods block, and up to four threads call them at once. Each must end within about ``timeout`` seconds, and must not retry a write.
+    Methods block, and several threads call them concurrently.
+    Each must end within about ``timeout`` seconds, and must not retry a write.
     A key has 1 to 260 characters of ``A-Z a-z 0-9 _ - : . /``, and its case matters.
 
     Raise ``UsageError`` or ``AuthenticationError`` if asking again cannot help, and ``Unavailable`` if nothing was sent.
@@ -68,10 +116,17 @@ class Store(ABC):
     Attributes:
         clock_step: by how many seconds ``Seen.now`` may be rounded down. It is 1.0 for the ``Date`` header of HTTP.
         reuses_versions: a deleted key starts its versions again. Then tenure never deletes a key.
+        batches: the store implements ``many``.
+        fences_transactions: the store honours ``Document.fences`` and implements ``end_transactions``.
+        max_connections: the user's limit, which tenure sets before ``open``. tenure never has more calls in progress than this,
+            ``listen`` included. Pass it on if your client library has a pool of its own.
     """
 
     clock_step: float = 0.0
     reuses_versions: bool = False
+    batches: bool = False
+    fences_transactions: bool = False
+    max_connections: int = MAX_CONNECTIONS
 
     def __init__(self, url: str, namespace: str) -> None:
         self.namespace = namespace
@@ -101,6 +156,33 @@ class Store(ABC):
 
         The first cursor is None, and so is the one after the end. A key that exists all the time must come at least once.
         """
+
+    def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
+        """Send 1 to 64 requests in one round trip, and return their answers in the same order.
+
+        A batch is not atomic: each request has its own version check and its own answer. A key occurs in at most one swap, and a read
+        of that key may see the document before or after it. One request that cannot proceed must not hold up the others, so return
+        ``Unavailable`` as its answer. If this method raises, the error applies to every request.
+
+        tenure calls this instead of ``read`` and ``swap`` if ``batches`` is set.
+        """
+        raise UsageError(f"{type(self).__name__} does not support batches", "implement many(), or set batches = False")
+
+    def refresh(self, timeout: float) -> Promises | None:
+        """Return what ``open`` would promise now, or None if that never changes. tenure calls this every few seconds."""
+        return None
+
+    def describe_epoch(self, timeout: float) -> EpochInfo | None:
+        """Return what is known about the current epoch, or None if nothing is. tenure calls this when it sees a new epoch."""
+        return None
+
+    def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:
+        """Abort the open transactions that are fenced with one of these tokens, because their leases have expired."""
+        return
+
+    def trim(self) -> None:
+        """Close all idle connections but one. tenure calls this when a busy period has ended."""
+        return
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         """Call ``woken(key, document.wake)`` for writes that have a ``wake``. Block until ``close``, or raise if the connection fails.

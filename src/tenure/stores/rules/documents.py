@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from tenure.core.errors import CoordinationError, ProtocolError, Unavailable
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Seen
+from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
 FORMAT: Final = 1
 NUMBERS_PER_S: Final = 1 << 21
@@ -25,16 +25,6 @@ BEATS_MAX: Final = 50_000
 T = TypeVar("T")
 Json = dict[str, Any]
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
-
-
-class Read(NamedTuple):
-    key: str
-
-
-class Swap(NamedTuple):
-    key: str
-    version: object | None
-    new: Document | None
 
 
 class Scan(NamedTuple):
