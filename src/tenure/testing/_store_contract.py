@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import queue
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Any, Final
 
+from tenure.core.errors import Unavailable
 from tenure.stores import lookup
-from tenure.stores.store import DOCUMENT_MAX_BYTES, KEY_MAX_BYTES, Document, Store
+from tenure.stores.store import BATCH_MAX_REQUESTS, DOCUMENT_MAX_BYTES, KEY_MAX_BYTES, Document, Read, Seen, Store, Swap
 
 TIMEOUT_S: Final = 10.0
 
@@ -39,6 +41,12 @@ def _scan(store: Store, prefix: str) -> dict[str, tuple[bytes | None, object]]:
             return found
 
 
+def _many(store: Store, requests: Sequence[Read | Swap]) -> list[Any]:
+    answers = store.many(requests, TIMEOUT_S)
+    assert len(answers) == len(requests)
+    return answers
+
+
 class StoreContract:
     """Inherit from this in a pytest class, and give it a fixture ``store_url`` with the URL of a running server.
 
@@ -57,6 +65,14 @@ class StoreContract:
         """An open store. ``namespace`` None: a new one."""
         with contextlib.closing(lookup.find(url, namespace or f"test-{os.urandom(6).hex()}").store()) as store:
             store.open(TIMEOUT_S)
+            yield store
+
+    @contextlib.contextmanager
+    def _batching(self, url: str) -> Iterator[Store]:
+        """Open a store, or skip the test if it does not implement ``many``."""
+        with self.opened(url) as store:
+            if not store.batches:
+                importlib.import_module("pytest").skip("the store does not support batches")
             yield store
 
     def test_absent_key_has_no_value_and_no_version(self, store_url: str) -> None:
@@ -188,3 +204,84 @@ class StoreContract:
             store.close()
             listener.join(3.0)
             assert not listener.is_alive()
+
+    def test_batch_answers_each_request_separately_and_in_order(self, store_url: str) -> None:
+        with self._batching(store_url) as store:
+            old = {key: _put(store, key) for key in ("n/updated", "n/deleted", "n/stale", "n/taken", "n/read")}
+            _put(store, "n/stale", old["n/stale"])
+            before, update, insert = _scan(store, ""), _document(), _document()
+            updated, read, stale, inserted, absent, deleted, taken, missing = _many(
+                store,
+                [
+                    Swap("n/updated", old["n/updated"], update),
+                    Read("n/read"),
+                    Swap("n/stale", old["n/stale"], _document()),
+                    Swap("n/inserted", None, insert),
+                    Read("n/absent"),
+                    Swap("n/deleted", old["n/deleted"], None),
+                    Swap("n/taken", None, _document()),
+                    Swap("n/missing", old["n/read"], _document()),
+                ],
+            )
+            assert (read[:2], absent[:2]) == (before["n/read"], (None, None))
+            assert None not in (read.now, absent.now)
+            swaps = (updated, inserted, deleted, stale, taken, missing)
+            assert [swapped for swapped, _ in swaps] == [True, True, True, False, False, False]
+            assert (updated[1].value, inserted[1].value) == (update.value, insert.value)
+            assert (stale[1][:2], taken[1][:2]) == (before["n/stale"], before["n/taken"])
+            assert deleted[1][:2] == missing[1][:2] == (None, None)
+            assert {read.epoch, *(seen.epoch for _, seen in swaps)} == {store.read("n/read", TIMEOUT_S).epoch}
+            del before["n/deleted"]
+            assert _scan(store, "") == {**before, "n/updated": updated[1][:2], "n/inserted": inserted[1][:2]}
+
+    def test_batch_may_read_a_key_that_it_also_swaps(self, store_url: str) -> None:
+        with self._batching(store_url) as store:
+            first, (swapped, seen), last = _many(store, [Read("n/a"), Swap("n/a", None, _document()), Read("n/a")])
+            assert swapped
+            assert all(isinstance(read, Seen) and read[:2] in ((None, None), seen[:2]) for read in (first, last))
+
+    def test_full_batch_with_large_documents_fits(self, store_url: str) -> None:
+        largest = "x" * (DOCUMENT_MAX_BYTES - len(_document().value))
+        written = {f"r/{number}": _document("" if number % 8 else largest) for number in range(BATCH_MAX_REQUESTS)}
+        with self._batching(store_url) as store:
+            assert all(swapped for swapped, _ in _many(store, [Swap(key, None, new) for key, new in written.items()]))
+            found = _many(store, [Read(key) for key in written])
+            assert [seen.value for seen in found] == [new.value for new in written.values()]
+
+    def test_batch_applies_writes_that_need_not_be_durable(self, store_url: str) -> None:
+        new = _document()._replace(durable=False)
+        with self._batching(store_url) as store:
+            ((swapped, seen),) = _many(store, [Swap("n/a", None, new)])
+            assert (swapped, store.read("n/a", TIMEOUT_S)[:2]) == (True, (new.value, seen.version))
+
+    def test_concurrent_batches_in_opposite_orders_have_one_winner_per_key(self, store_url: str) -> None:
+        def won(store: Store, versions: list[tuple[str, object]]) -> list[tuple[str, object]]:
+            answers = _many(store, [Swap(key, version, _document()) for key, version in versions])
+            return [
+                (key, answer[1].version)
+                for (key, _), answer in zip(versions, answers, strict=True)
+                if not isinstance(answer, Unavailable) and answer[0]
+            ]
+
+        with (
+            self._batching(store_url) as store,
+            self.opened(store_url, store.namespace) as other,
+            ThreadPoolExecutor(2) as threads,
+        ):
+            versions: list[tuple[str, object]] = [(f"n/{number}", None) for number in range(8)]
+            for _ in range(10):
+                forward, backward = threads.map(won, (store, other), (versions, versions[::-1]))
+                versions = sorted(forward + backward, key=lambda winner: winner[0])
+                assert len(versions) == 8
+                assert dict(versions) == {key: version for key, (_, version) in _scan(store, "").items()}
+
+    def test_batch_wakes_listeners_only_for_swaps_that_happened(self, store_url: str) -> None:
+        heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+        with self._batching(store_url) as store:
+            if store.open(TIMEOUT_S).wakes != "push":
+                return
+            _put(store, "n/a")
+            threading.Thread(target=store.listen, args=(lambda key, _: heard.put(key),), daemon=True).start()
+            assert heard.get(timeout=TIMEOUT_S) == ""
+            _many(store, [Swap(key, None, _document(wake="waiter")) for key in ("n/a", "n/b", "n/c")])
+            assert {heard.get(timeout=TIMEOUT_S), heard.get(timeout=TIMEOUT_S)} == {"n/b", "n/c"}
