@@ -1,0 +1,261 @@
+"""PostgreSQL 13 or later, with one row for each document.
+
+The provider uses psycopg 3, which reads URLs, ``PG…`` variables and TLS settings as ``psql`` does. Each call is one transaction
+and leaves no state in the session, so it also works behind a pooler such as PgBouncer.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.promises import Promises
+from tenure.stores.connections import Connections, share
+from tenure.stores.providers.postgresql import epoch, schema, settings
+from tenure.stores.providers.postgresql.batch import Batch
+from tenure.stores.providers.postgresql.connection import Connection, RolledBack, Rows, parse_url
+from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
+from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
+
+PAGE: Final = 500
+HEARTBEAT_S: Final = 5.0
+_CLOSE_WAIT_S: Final = 0.5
+# How long to wait for a locked row. In ``many``, other requests wait too.
+_ROW_WAIT_IN_BATCH: Final = "50ms"
+_ROW_WAIT_ALONE: Final = "1s"
+
+_BATCH: Final = f"CALL {schema.BATCH_PROCEDURE}($1, $2, $3, $4, NULL)"
+_SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
+    WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT {PAGE}"""
+# A commit waits for the standby only if its transaction has written to a logged table.
+_REPLICATE: Final = """SET LOCAL client_min_messages = warning;
+    INSERT INTO tenure_documents (namespace, key, version, token, value) VALUES ('', pg_backend_pid(), '', 0, '');
+    DELETE FROM tenure_documents WHERE namespace = '' AND key = pg_backend_pid()::text"""
+_TERMINATE: Final = f"""SELECT pg_terminate_backend(pid) FROM pg_locks
+    WHERE locktype = 'advisory' AND mode = 'ShareLock' AND granted AND objsubid = 1 AND database = {schema.DATABASE_OID}
+    AND (classid::bigint << 32 | objid::bigint) IN (
+        SELECT {schema.fence_lock("$1", "$2", "token")} FROM unnest(string_to_array($3, ',')) token)"""
+# The installation that this session would use comes first.
+_INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)),
+        EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = '{schema.BATCH_PROCEDURE}')
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written')
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relname = 'tenure_documents' AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
+    ORDER BY array_position(current_schemas(true), nspname), nspname"""
+
+_DUPLICATE: Final = ("42P07", "42710", "23505")
+_FORBIDDEN: Final = ("42501", "3F000")
+_LOCK_TIMEOUT: Final = "55P03"
+
+
+class PostgresStore(Store):
+    """See ``Store``."""
+
+    batches = True
+    fences_transactions = True
+
+    def __init__(self, url: str, namespace: str) -> None:
+        super().__init__(url, namespace)
+        given = parse_url(url)
+        self._options: dict[str, Any] = {"fallback_application_name": "tenure", "keepalives_idle": 30, **given}
+        self._hosts = str(given.get("host", "")).count(",") + 1
+        if self._hosts > 1:
+            self._options.setdefault("target_session_attrs", "read-write")
+        self._connections = Connections(self._connect, Connection.close)
+        self._closing = threading.Event()
+        self._activity = threading.Condition()
+        self._statements = 0
+        self._unconfirmed = Unconfirmed()
+        self._commit_levels: set[str] = set()
+        self._pooled = False
+
+    def open(self, timeout: float) -> Promises:
+        deadline = time.monotonic() + timeout
+        with self._connections.lend(timeout) as connection:
+            ((process,),) = connection.execute("SELECT pg_backend_pid()", (), time.monotonic() + timeout)
+            self._pooled = int(process) != connection.backend_pid
+        promises = self.refresh(deadline - time.monotonic())
+        installations = self._run(_INSTALLATIONS, deadline)
+        if not installations:
+            try:
+                self._run(schema.SETUP, deadline)
+            except RolledBack as error:
+                if error.state not in _DUPLICATE:
+                    raise
+            return promises
+        name, visible, current = installations[0]
+        if visible == b"f":
+            raise UsageError(
+                f"tenure's tables are in the schema {name.decode()}, which is not in this connection's search_path",
+                "add it there to share the leases. To keep them apart, run the SQL of tenure init --print in your own schema",
+            )
+        if current == b"f":
+            raise UsageError(
+                f"the tables in the schema {name.decode()} were created by an incompatible version of tenure",
+                f"stop all processes and run DROP TABLE IF EXISTS {schema.TABLE_NAMES}, which deletes all leases and records",
+            )
+        return promises
+
+    def refresh(self, timeout: float) -> Promises:
+        (row,) = self._run(settings.QUERY, time.monotonic() + timeout)
+        levels, self._commit_levels = self._commit_levels, set()
+        return settings.promises(row, levels.copy(), self._pooled)
+
+    def setup(self) -> str:
+        return schema.SETUP
+
+    def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
+        return self._many(requests, time.monotonic() + timeout, _ROW_WAIT_IN_BATCH)
+
+    def read(self, key: str, timeout: float) -> Seen:
+        seen: Seen = self._one(Read(key), timeout)
+        return seen
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        answer: tuple[bool, Seen] = self._one(Swap(key, version, new), timeout)
+        return answer
+
+    def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        deadline = time.monotonic() + timeout
+        rows = self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""))
+        found = {key.decode(): Seen(value, version.decode(), None) for key, value, version in rows}
+        if doubtful := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
+            self._replicate(doubtful, deadline)
+        return found, rows[-1][0].decode() if len(rows) == PAGE else None
+
+    def describe_epoch(self, timeout: float) -> EpochInfo | None:
+        deadline = time.monotonic() + timeout
+        current = self.read("epoch", timeout).epoch
+        rows = self._run(epoch.DESCRIBE, deadline, self.namespace, current)
+        if not rows:
+            raise Unavailable("the epoch changed while it was being described")
+        began, last_write, database, timeline = rows[0]
+        return EpochInfo(current, float(began), last_write and float(last_write), database.decode(), timeline.decode())
+
+    def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:
+        try:
+            self._run(_TERMINATE, time.monotonic() + timeout, self.namespace, key, ",".join(map(str, tokens)))
+        except UsageError as error:
+            refused = Unavailable(
+                f"cannot terminate the fenced transaction of an expired lease on {key} ({error.detail})",
+                "tenure's role must be a member of pg_signal_backend or of the role that runs the transaction, "
+                "and only a superuser can terminate a superuser's session",
+            )
+            refused.answered = True
+            raise refused from None
+
+    def listen(self, woken: Callable[[str, str], None]) -> None:
+        subscribe = f'LISTEN "tenure_{self.namespace}"'
+        # Borrowing from the pool keeps the total within max_connections. The loop ends only in ways that close the connection.
+        with self._connections.lend(HEARTBEAT_S) as connection:
+            connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
+            woken("", "")
+            checked = time.monotonic()
+            while not self._connections.closed:
+                if time.monotonic() > checked + HEARTBEAT_S:
+                    # Repeating LISTEN changes nothing, but it fails if the connection has died silently.
+                    connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
+                    checked = time.monotonic()
+                for payload in connection.notifications(0.5):
+                    key, _, wake = payload.partition(" ")
+                    woken(key, wake)
+
+    def trim(self) -> None:
+        self._connections.trim()
+
+    def close(self) -> None:
+        self._closing.set()
+        self._connections.close()
+        # The process may exit next, so give the statements in progress a moment to cancel themselves.
+        with self._activity:
+            self._activity.wait_for(lambda: not self._statements, _CLOSE_WAIT_S)
+
+    def _connect(self, timeout: float) -> Connection:
+        return Connection({"connect_timeout": math.ceil(share(timeout, self._hosts)), **self._options}, self._closing)
+
+    def _run(self, sql: str, deadline: float, *values: str | bytes) -> Rows:
+        """Run one transaction. ``Unavailable`` and ``UsageError`` mean that it had no effect."""
+        failure = Unavailable("no answer in time")
+        if self._closing.is_set() or deadline <= time.monotonic():
+            raise failure
+        # An error inside this block closes the connections, so errors that leave them usable are raised after it.
+        with self._connections.lend(deadline - time.monotonic()) as connection:
+            with self._activity:
+                self._statements += 1
+            try:
+                if not self._closing.is_set() and deadline > time.monotonic():
+                    return connection.execute(sql, values, deadline)
+            except RolledBack as error:
+                if error.state in _FORBIDDEN:
+                    hint = f"let an administrator run this, which tenure init --print also shows:\n{schema.SETUP}"
+                    raise UsageError(error.detail, hint) from None
+                if error.state != _LOCK_TIMEOUT:
+                    raise
+                failure = error
+            finally:
+                with self._activity:
+                    self._statements -= 1
+                    self._activity.notify_all()
+        raise failure
+
+    def _one(self, request: Read | Swap, timeout: float) -> Any:
+        (answer,) = self._many([request], time.monotonic() + timeout, _ROW_WAIT_ALONE)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def _many(self, requests: Sequence[Read | Swap], deadline: float, row_wait: str) -> list[Answer]:
+        batch = Batch(requests)
+        while (reply := self._send(batch, deadline, row_wait)) is None:
+            self._run(epoch.ESTABLISH, deadline)
+        answers, commit_level = batch.decode(reply)
+        self._commit_levels.add(commit_level)
+        doubtful = self._unconfirmed.possibly_visible(
+            (request.key, (answer if isinstance(answer, Seen) else answer[1]).version)
+            for request, answer in zip(requests, answers, strict=True)
+            if not isinstance(answer, Exception)
+        )
+        if not doubtful:
+            return answers
+        if batch.durable and any(map(_swapped, answers)):
+            self._unconfirmed.remove(doubtful)
+            return answers
+        try:
+            self._replicate(doubtful, deadline)
+        except Unavailable as error:
+            keys = {key for key, _ in doubtful}
+            for index, request in enumerate(requests):
+                if request.key in keys and not _swapped(answers[index]):
+                    answers[index] = error
+        return answers
+
+    def _send(self, batch: Batch, deadline: float, row_wait: str) -> bytes | None:
+        """Return the procedure's reply, or None if it did nothing because the epoch must be established first."""
+        call = object()
+        entries = [(swap.key, call) for swap in batch.durable]
+        self._unconfirmed.add(call, batch.durable)
+        try:
+            rows = self._run(_BATCH, deadline, self.namespace, batch.encoded, "t" if entries else "f", row_wait)
+        except CoordinationError:
+            self._unconfirmed.remove(entries)
+            raise
+        self._unconfirmed.remove(entries)
+        reply: bytes | None = rows[0][0]
+        return reply
+
+    def _replicate(self, doubtful: list[tuple[str, object]], deadline: float) -> None:
+        """Commit a write synchronously, which proves that the standby has everything that was visible before."""
+        old = self._unconfirmed.old()
+        try:
+            self._run(_REPLICATE, deadline)
+        except Exception as error:
+            raise Unavailable(f"an earlier write may not have reached the synchronous standby: {error}") from None
+        self._unconfirmed.remove(doubtful + old)
+
+
+def _swapped(answer: Answer) -> bool:
+    return isinstance(answer, tuple) and answer[0] is True

@@ -1,0 +1,179 @@
+"""One connection whose statements have a deadline, and are cancelled on the server when it passes.
+
+Statements go through psycopg's low-level ``pq`` module, because only there can a client stop waiting for a server that hangs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import select
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.runtime.extras import extra
+
+with extra("postgresql"):
+    import psycopg
+    from psycopg.conninfo import conninfo_to_dict
+    from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
+
+CANCEL_TIMEOUT_S: Final = 1.0
+_CANCEL_ATTEMPTS: Final = 2
+_CANCEL_ANSWER_S: Final = 0.1
+# An older libpq leaves the rest of a large TLS record in its buffer, where poll does not see it.
+_POLL_MS: Final = 20
+# Parameters for the pools of Prisma, Supabase and asyncpg.
+_FOREIGN: Final = re.compile(r"(pgbouncer|connection_limit|pool_timeout|supa|(prepared_)?statement_cache_size)=")
+# The SQLSTATE classes that prove a rollback. Others, such as a cancellation, can also arrive after a procedure has committed.
+_ROLLED_BACK: Final = ("0A", "22", "23", "25", "2D", "3F", "40", "42", "55")
+
+Rows = list[list[Any]]
+
+
+class RolledBack(Unavailable):
+    """The server has rolled a statement back. ``state`` is the SQLSTATE."""
+
+    state = ""
+
+
+def parse_url(url: str) -> dict[str, Any]:
+    """Return libpq's options for a URL that was written for psql, SQLAlchemy or another driver."""
+    base, mark, query = url.partition(":")[2].replace(" ", "%20").partition("?")
+    parameters = []
+    for parameter in query.split("&"):
+        if parameter.startswith("options=") and "%20" not in parameter:
+            # SQLAlchemy and urlencode write a space as a plus sign, which libpq takes literally.
+            parameters.append(parameter.replace("+", "%20"))
+        elif not _FOREIGN.match(parameter):
+            # asyncpg calls the parameter ``ssl``. libpq itself knows ``ssl=true``.
+            parameters.append(re.sub("^ssl=(?!true$)", "sslmode=", parameter))
+    try:
+        return conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join(parameters)}")
+    except psycopg.Error as error:
+        raise UsageError(f"the URL cannot be read: {str(error).strip()}", "write it as for psql") from None
+
+
+class Connection:
+    """A connection for one thread at a time. Close it after any error other than ``RolledBack``.
+
+    Args:
+        options: for libpq.
+        closing: once this is set, a statement in progress is cancelled.
+    """
+
+    def __init__(self, options: dict[str, Any], closing: threading.Event) -> None:
+        try:
+            self._connection = psycopg.connect(**options, autocommit=True, prepare_threshold=None)
+        except psycopg.OperationalError as error:
+            if re.search("authentication failed|no password supplied|no pg_hba.conf entry", str(error)):
+                raise AuthenticationError(" ".join(str(error).split()), "check the user and the password") from None
+            raise
+        self._closing = closing
+        self._pq = self._connection.pgconn
+        self._poll = select.poll()
+        # The handler must not refer to self, because a reference cycle would delay closing a forgotten connection.
+        notices: list[bytes | None] = []
+        self._notice_sources = notices
+        self._pq.notice_handler = lambda notice: notices.append(notice.error_field(DiagnosticField.SOURCE_FUNCTION))
+        self.backend_pid = self._pq.backend_pid
+
+    def execute(self, sql: str, values: Sequence[str | bytes], deadline: float) -> Rows:
+        """Run ``sql`` as one transaction, and return the rows of its last statement as bytes.
+
+        Raises:
+            RolledBack: it had no effect. After any other error, the outcome is unknown.
+        """
+        self._notice_sources.clear()
+        if values:
+            self._pq.send_query_params(sql.encode(), [v if isinstance(v, bytes) else v.encode() for v in values])
+        else:
+            self._pq.send_query(sql.encode())
+        try:
+            result = self._last_result(lambda: time.monotonic() > deadline or self._closing.is_set())
+        except TimeoutError:
+            self._cancel()
+            raise
+        if b"SyncRepWaitForLSN" in self._notice_sources:
+            raise ConnectionError("the commit was cancelled while it waited for a synchronous standby")
+        if result.status == ExecStatus.FATAL_ERROR:
+            raise _error(result)
+        return [[result.get_value(row, column) for column in range(result.nfields)] for row in range(result.ntuples)]
+
+    def notifications(self, wait_s: float) -> Iterator[str]:
+        """Yield the payloads that have arrived, then wait up to ``wait_s`` seconds for more input."""
+        while (notification := self._pq.notifies()) is not None:
+            yield notification.extra.decode("ascii", "replace")
+        self._wait(select.POLLIN, wait_s * 1000)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _wait(self, events: int, milliseconds: float) -> None:
+        self._poll.register(self._pq.socket, events)
+        self._poll.poll(milliseconds)
+        self._pq.consume_input()
+
+    def _last_result(self, expired: Callable[[], bool]) -> Any:
+        pq, last = self._pq, None
+        while True:
+            while (sending := pq.flush()) or pq.is_busy():
+                self._wait(select.POLLIN | select.POLLOUT if sending else select.POLLIN, _POLL_MS)
+                if expired() and pq.is_busy():
+                    raise TimeoutError("no answer in time")
+            if (result := pq.get_result()) is None:
+                break
+            if result.status == ExecStatus.FATAL_ERROR and not isinstance(error := _error(result), RolledBack):
+                raise error
+            last = result
+        if last is None or pq.status != ConnStatus.OK:
+            raise ConnectionError("the connection was lost")
+        return last
+
+    def _cancel(self) -> None:
+        """Stop the statement, because a backend that waits for a lock or a standby does not notice a closed connection.
+
+        The connection stays open until the server answers, since PgBouncer forwards a cancel request only for a connected
+        client. The request is repeated because the server ignores one that overtakes its statement.
+        """
+        with contextlib.suppress(psycopg.Error, OSError, RuntimeError):
+            for _ in range(_CANCEL_ATTEMPTS):
+                self._request_cancel()
+                if self._answers_within(_CANCEL_ANSWER_S):
+                    return
+
+    def _answers_within(self, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(TimeoutError):
+            self._last_result(lambda: time.monotonic() > deadline)
+            return True
+        return False
+
+    def _request_cancel(self) -> None:
+        if psycopg.capabilities.has_cancel_safe():
+            self._connection.cancel_safe(timeout=CANCEL_TIMEOUT_S)
+        elif psycopg.pq.__impl__ == "python":
+            # Before libpq 17, the request blocks without a timeout. Only this implementation releases the GIL meanwhile.
+            thread = threading.Thread(target=_send, args=(self._pq.get_cancel(),), name="tenure-cancel", daemon=True)
+            thread.start()
+            thread.join(CANCEL_TIMEOUT_S)
+            if thread.is_alive():
+                raise TimeoutError
+
+
+def _send(request: psycopg.pq.abc.PGcancel) -> None:
+    with contextlib.suppress(psycopg.Error):
+        request.cancel()
+
+
+def _error(result: psycopg.pq.abc.PGresult) -> Exception:
+    message = result.error_message.decode("utf-8", "replace").partition("\n")[0]
+    state = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
+    if result.error_field(DiagnosticField.SEVERITY_NONLOCALIZED) != b"ERROR" or not state.startswith(_ROLLED_BACK):
+        return ConnectionError(message)
+    error = RolledBack(message)
+    error.state = state
+    return error

@@ -1,0 +1,102 @@
+"""The SQL that starts and describes an epoch.
+
+Every batch checks the row in ``tenure_epoch``. If it is missing or a copy, or if the server has restarted, the batch does nothing
+and the provider runs ``ESTABLISH``. So the facts about an event are recorded once, before anything is written in the new epoch.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tenure.stores.providers.postgresql.schema import DATABASE_OID, IS_ORIGINAL
+from tenure.stores.store import FIRST_EPOCH
+
+
+def _optional(variable: str, query: str) -> str:
+    """Return PL/pgSQL that leaves ``variable`` null if the server hides a function or view that ``query`` uses."""
+    return f"BEGIN {variable} := ({query}); EXCEPTION WHEN OTHERS THEN END;"
+
+
+# Only the first keys of each namespace are read, so that a large table cannot delay the recovery. Leases sort before records.
+_NEWEST_WRITES: Final = """
+    WITH RECURSIVE spaces (name) AS (
+        SELECT min(namespace) FROM tenure_documents
+        UNION ALL
+        SELECT (SELECT min(namespace) FROM tenure_documents WHERE namespace > name) FROM spaces WHERE name IS NOT NULL
+    )
+    SELECT jsonb_object_agg(name, extract(epoch FROM newest)), max(newest) INTO newest_writes, newest_write
+    FROM spaces, LATERAL (
+        SELECT max(written) newest
+        FROM (SELECT written FROM tenure_documents WHERE namespace = name ORDER BY key LIMIT 10000) first_keys
+    ) found
+    WHERE name IS NOT NULL;"""
+
+# Each of these times is at or after the end of the previous epoch, so the earliest one is the best estimate.
+# - The WAL writer starts when recovery ends. Only members of pg_read_all_stats can see when that was.
+# - A checkpoint follows every recovery, but later checkpoints replace it. Its time is rounded down to a second.
+# - Crash recovery resets the statistics. A promotion does not, so they count only if the timeline is unchanged.
+_WAL_WRITER: Final = "SELECT max(backend_start) FROM pg_stat_activity WHERE backend_type = 'walwriter'"
+_CHECKPOINT: Final = (
+    "SELECT checkpoint_time + interval '1s' FROM pg_control_checkpoint() WHERE timeline_id::text = this_timeline"
+)
+_STATISTICS: Final = """SELECT greatest(stats_reset, pg_postmaster_start_time()) FROM pg_stat_archiver
+    WHERE stats_reset IS NOT NULL AND known.timeline = this_timeline"""
+# pg_control_checkpoint() still reports the old timeline for a while after a promotion.
+_TIMELINE: Final = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer"
+
+ESTABLISH: Final = f"""
+SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+SET LOCAL lock_timeout = '1s';
+SET LOCAL jit = off;
+DO $$
+DECLARE
+    this_system text;
+    this_timeline text;
+    known record;
+    same_data boolean;
+    is_new boolean;
+    newest_writes jsonb;
+    newest_write timestamptz;
+    recovered timestamptz[];
+BEGIN
+    LOCK tenure_documents IN ROW EXCLUSIVE MODE;
+    LOCK tenure_epoch IN EXCLUSIVE MODE;
+    {_optional("this_system", "SELECT system_identifier FROM pg_control_system()")}
+    {_optional("this_timeline", _TIMELINE)}
+    SELECT * INTO known FROM tenure_database;
+    SELECT every({IS_ORIGINAL} AND (system_identifier = this_system) IS NOT FALSE) IS TRUE INTO same_data
+    FROM tenure_database;
+
+    IF same_data AND (known.timeline = this_timeline) IS NOT FALSE
+        AND (SELECT every(({IS_ORIGINAL}) IS TRUE) FROM tenure_epoch)
+    THEN
+        -- The server was restarted cleanly, or another process has already started the new epoch.
+        UPDATE tenure_epoch SET server_started = pg_postmaster_start_time(), written_by = pg_current_xact_id()::xid
+        WHERE server_started <> pg_postmaster_start_time();
+        RETURN;
+    END IF;
+
+    {_NEWEST_WRITES}
+    is_new := known.id IS NULL AND newest_write IS NULL AND (SELECT every(id IS NULL) FROM tenure_epoch);
+    IF same_data AND NOT EXISTS (SELECT FROM tenure_epoch) THEN
+        {_optional("recovered[1]", _WAL_WRITER)}
+        {_optional("recovered[2]", _CHECKPOINT)}
+        {_optional("recovered[3]", _STATISTICS)}
+    END IF;
+
+    DELETE FROM tenure_database;
+    INSERT INTO tenure_database VALUES (
+        CASE WHEN same_data THEN known.id ELSE gen_random_uuid()::text END,
+        pg_current_xact_id()::xid, {DATABASE_OID}, 'tenure_documents'::regclass, this_system, this_timeline
+    );
+    DELETE FROM tenure_epoch;
+    INSERT INTO tenure_epoch VALUES (
+        CASE WHEN is_new THEN '{FIRST_EPOCH}' ELSE '' END || gen_random_uuid(),
+        pg_current_xact_id()::xid, {DATABASE_OID}, 'tenure_documents'::regclass, pg_postmaster_start_time(),
+        least(clock_timestamp(), (SELECT min(at) FROM unnest(recovered) at WHERE at > coalesce(newest_write, '-infinity'))),
+        newest_writes
+    );
+END $$"""
+
+DESCRIBE: Final = """SELECT extract(epoch FROM began), last_writes ->> $1, d.id, coalesce(timeline, '')
+    FROM tenure_epoch e, tenure_database d WHERE e.id = $2"""

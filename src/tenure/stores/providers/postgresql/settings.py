@@ -1,0 +1,75 @@
+"""Derives the promises from the server's settings and its replication connections."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Set
+from typing import Final
+
+from tenure.core.errors import Unavailable
+from tenure.core.promises import Promises
+
+# An ordinary role sees only the process id and the application name in pg_stat_replication, so other views identify backups
+# and logical replication. A role that sees more can rely on the replay position, which only a standby reports.
+QUERY: Final = """SELECT pg_is_in_recovery(), current_setting('fsync'), current_setting('synchronous_commit'),
+    current_setting('synchronous_standby_names'), (
+    SELECT json_agg(json_build_array(r.application_name, CASE
+        WHEN r.application_name ~ 'basebackup|streaming_backup'
+            OR r.pid IN (SELECT pid FROM pg_stat_get_progress_info('BASEBACKUP'))
+            OR r.pid IN (SELECT active_pid FROM pg_replication_slots WHERE slot_name ~ '^pg_basebackup_') THEN 'backup'
+        WHEN r.application_name ~ 'receive_?wal' OR (SELECT datid FROM pg_stat_get_activity(r.pid)) IS NOT NULL
+            OR r.state IS NOT NULL AND r.replay_lsn IS NULL THEN 'consumer'
+        ELSE 'standby' END))
+    FROM pg_stat_replication r)"""
+
+_POOLED: Final = "A connection pooler is in use, so waiters poll. Connect directly for a quicker hand-over"
+_NOT_FLUSHED: Final = "A crash loses confirmed writes. Set fsync and synchronous_commit to on"
+_ASYNCHRONOUS: Final = (
+    "A failover loses the writes that a replica lacks. Name a standby in synchronous_standby_names if no job may repeat"
+)
+_NOT_AWAITED: Final = (
+    "A failover can lose writes, because commits do not wait for the standby's disk. Set synchronous_commit to on"
+)
+
+
+def promises(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> Promises:
+    """Interpret the result of ``QUERY``.
+
+    Args:
+        row: the result.
+        other_commit_levels: ``synchronous_commit`` in the other sessions. A setting of the role or the database applies only to
+            sessions that start after it, so they can differ.
+        pooled: whether the connection goes through a pooler.
+    """
+    in_recovery, fsync, commit_level, standby_names, senders = ((each or b"").decode(errors="replace") for each in row)
+    if in_recovery == "t":
+        raise Unavailable("this server is a replica; use the URL of the primary")
+    levels = {commit_level, *other_commit_levels}
+    risks = []
+    if fsync == "off" or "off" in levels:
+        risks.append(_NOT_FLUSHED)
+    if _standby_may_lag(standby_names, json.loads(senders or "[]")):
+        risks.append(_ASYNCHRONOUS)
+    if standby_names and levels & {"local", "remote_write"}:
+        risks.append(_NOT_AWAITED)
+    return Promises(
+        "postgresql",
+        loss="noticed",
+        records="may_go_back" if risks else "durable",
+        wakes="poll" if pooled else "push",
+        fence_in_transaction=True,
+        warnings=(_POOLED, *risks) if pooled else tuple(risks),
+    )
+
+
+def _standby_may_lag(standby_names: str, senders: list[list[str]]) -> bool:
+    """Whether there is a standby, and a commit can succeed without any standby."""
+    if not any(kind == "standby" for _, kind in senders):
+        return False
+    counted = re.fullmatch(r"\s*(?:first|any)?\s*(\d+)\s*\((.*)\)\s*", standby_names.lower(), re.DOTALL)
+    required, listed = (int(counted[1]), counted[2]) if counted else (1, standby_names.lower())
+    names = {name.strip().strip('"') for name in listed.split(",")}
+    # pg_receivewal and logical subscribers can acknowledge commits in place of a standby, but they cannot be promoted.
+    substitutes = sum(kind == "consumer" and not names.isdisjoint(("*", name.lower())) for name, kind in senders)
+    return not standby_names or substitutes >= required
