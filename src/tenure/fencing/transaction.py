@@ -11,10 +11,11 @@ _IN_TRANSACTION: Final = 2
 
 
 def fence(connection: Any, lease: Lease | AsyncLease) -> None:
-    """Let the present transaction go on only under a live lease. Nobody else gets the name until the transaction ends.
+    """Check that the lease is still held, and keep anyone from taking it over while the current transaction is open.
 
     The coordinator must keep its leases in the same database. Your tables need no column for the token.
-    If the transaction then stays idle for longer than the lease time, the server ends it.
+    The transaction is aborted if it stays idle for longer than the lease time, or if the lease expires and a successor wants it.
+    With ``REPEATABLE READ`` or ``SERIALIZABLE``, call this first, because a grant after the snapshot causes a serialization failure.
 
     Args:
         connection: a blocking connection of psycopg, a ``Connection`` or ``Session`` of SQLAlchemy, or a connection of Django.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.stores.connections import Connections, share
 from tenure.stores.providers.postgresql import epoch, schema, settings
@@ -120,11 +120,13 @@ class PostgresStore(Store):
         return answer
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        deadline = time.monotonic() + timeout
+        read_at = time.monotonic()
+        deadline = read_at + timeout
         rows = self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""))
         found = {key.decode(): Seen(value, version.decode(), None) for key, value, version in rows}
         if doubtful := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
-            self._replicate(doubtful, deadline)
+            self._replicate(deadline)
+            self._unconfirmed.replicated(doubtful, read_at)
         return found, rows[-1][0].decode() if len(rows) == PAGE else None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
@@ -209,7 +211,7 @@ class PostgresStore(Store):
         return answer
 
     def _many(self, requests: Sequence[Read | Swap], deadline: float, row_wait: str) -> list[Answer]:
-        batch = Batch(requests)
+        batch, read_at = Batch(requests), time.monotonic()
         while (reply := self._send(batch, deadline, row_wait)) is None:
             self._run(epoch.ESTABLISH, deadline)
         answers, commit_level = batch.decode(reply)
@@ -221,40 +223,36 @@ class PostgresStore(Store):
         )
         if not doubtful:
             return answers
-        if batch.durable and any(map(_swapped, answers)):
-            self._unconfirmed.remove(doubtful)
-            return answers
         try:
-            self._replicate(doubtful, deadline)
+            if not (batch.durable and any(map(_swapped, answers))):
+                self._replicate(deadline)
         except Unavailable as error:
-            keys = {key for key, _ in doubtful}
+            keys = {write.key for write in doubtful}
             for index, request in enumerate(requests):
                 if request.key in keys and not _swapped(answers[index]):
                     answers[index] = error
+        else:
+            self._unconfirmed.replicated(doubtful, read_at)
         return answers
 
     def _send(self, batch: Batch, deadline: float, row_wait: str) -> bytes | None:
         """Return the procedure's reply, or None if it did nothing because the epoch must be established first."""
-        call = object()
-        entries = [(swap.key, call) for swap in batch.durable]
-        self._unconfirmed.add(call, batch.durable)
+        writes = self._unconfirmed.add(batch.durable)
         try:
-            rows = self._run(_BATCH, deadline, self.namespace, batch.encoded, "t" if entries else "f", row_wait)
-        except CoordinationError:
-            self._unconfirmed.remove(entries)
+            rows = self._run(_BATCH, deadline, self.namespace, batch.encoded, "t" if writes else "f", row_wait)
+        except (Unavailable, UsageError, AuthenticationError):
+            self._unconfirmed.remove(writes)
             raise
-        self._unconfirmed.remove(entries)
+        self._unconfirmed.remove(writes)
         reply: bytes | None = rows[0][0]
         return reply
 
-    def _replicate(self, doubtful: list[tuple[str, object]], deadline: float) -> None:
+    def _replicate(self, deadline: float) -> None:
         """Commit a write synchronously, which proves that the standby has everything that was visible before."""
-        old = self._unconfirmed.old()
         try:
             self._run(_REPLICATE, deadline)
         except Exception as error:
             raise Unavailable(f"an earlier write may not have reached the synchronous standby: {error}") from None
-        self._unconfirmed.remove(doubtful + old)
 
 
 def _swapped(answer: Answer) -> bool:

@@ -9,49 +9,56 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from tenure.stores.store import Swap
 
-# No statement that was cancelled this long ago is still expected to commit.
+# No statement that was sent this long ago is still expected to commit.
 _FORGET_AFTER_S: Final = 600.0
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class Write:
+    """A durable swap: its key, the version that it expected, and when it was sent, by the monotonic clock."""
+
+    key: str
+    expected: object
+    sent: float
+
+
 class Unconfirmed:
-    """The durable swaps that are in progress or had an unknown outcome. Thread-safe."""
+    """The writes that are in progress or had an unknown outcome. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # By key and call: the version that the swap expected, and when it was sent.
-        self._swaps: dict[str, dict[object, tuple[object, float]]] = {}
+        self._by_key: dict[str, set[Write]] = {}
 
-    def add(self, call: object, swaps: Iterable[Swap]) -> None:
+    def add(self, swaps: Iterable[Swap]) -> list[Write]:
         """Note swaps before they are sent, because another thread may read their keys before this one learns the outcome."""
+        writes = [Write(swap.key, swap.version, time.monotonic()) for swap in swaps]
         with self._lock:
-            for swap in swaps:
-                self._swaps.setdefault(swap.key, {})[call] = (swap.version, time.monotonic())
+            for write in writes:
+                self._by_key.setdefault(write.key, set()).add(write)
+        return writes
 
-    def remove(self, entries: Iterable[tuple[str, object]]) -> None:
-        """Forget the swaps with these keys and calls, because their outcome is settled."""
+    def remove(self, writes: Iterable[Write]) -> None:
+        """Forget writes whose outcome is known."""
         with self._lock:
-            for key, call in entries:
-                calls = self._swaps.get(key, {})
-                calls.pop(call, None)
-                if not calls:
-                    self._swaps.pop(key, None)
+            for write in writes:
+                remaining = self._by_key.get(write.key, set())
+                remaining.discard(write)
+                if not remaining:
+                    self._by_key.pop(write.key, None)
 
-    def possibly_visible(self, versions: Iterable[tuple[str, object]]) -> list[tuple[str, object]]:
-        """Return the key and call of each swap that may have happened, given the versions that were just seen."""
+    def possibly_visible(self, versions: Iterable[tuple[str, object]]) -> list[Write]:
+        """Return the writes that may have happened, given the keys and versions that were just seen."""
         with self._lock:
-            return [
-                (key, call)
-                for key, version in versions
-                for call, (expected, _) in self._swaps.get(key, {}).items()
-                if version != expected
-            ]
+            return [write for key, seen in versions for write in self._by_key.get(key, ()) if write.expected != seen]
 
-    def old(self) -> list[tuple[str, object]]:
-        """Return the key and call of each swap that the next replicated commit settles, even if nobody reads its key."""
-        limit = time.monotonic() - _FORGET_AFTER_S
+    def replicated(self, visible: list[Write], read_at: float) -> None:
+        """Note a synchronous commit after the read that found ``visible``, which was sent at ``read_at``."""
         with self._lock:
-            return [(key, call) for key, calls in self._swaps.items() for call in calls if calls[call][1] < limit]
+            old = [each for key in self._by_key.values() for each in key if each.sent < read_at - _FORGET_AFTER_S]
+        # A write that was sent after the read may expect a newer version than the read saw, so it can still happen.
+        self.remove(old + [write for write in visible if write.sent < read_at])
