@@ -277,11 +277,11 @@ class StoreContract:
 
     def test_batch_wakes_listeners_only_for_swaps_that_happened(self, store_url: str) -> None:
         heard: queue.SimpleQueue[str] = queue.SimpleQueue()
-        with self._batching(store_url) as store:
+        with ThreadPoolExecutor(1) as threads, self._batching(store_url) as store:
             if store.open(TIMEOUT_S).wakes != "push":
                 return
             _put(store, "n/a")
-            threading.Thread(target=store.listen, args=(lambda key, _: heard.put(key),), daemon=True).start()
+            threads.submit(store.listen, lambda key, _: heard.put(key))
             assert heard.get(timeout=TIMEOUT_S) == ""
             _many(store, [Swap(key, None, _document(wake="waiter")) for key in ("n/a", "n/b", "n/c")])
             assert {heard.get(timeout=TIMEOUT_S), heard.get(timeout=TIMEOUT_S)} == {"n/b", "n/c"}
