@@ -33,7 +33,7 @@ with extra("django"):
     from django.apps import apps as registry
     from django.conf import settings
     from django.core.management.base import BaseCommand, CommandError, CommandParser
-    from django.db import close_old_connections, connections
+    from django.db import connections
 
     from tenure.integrations.django._settings import in_tests, project_settings
 
@@ -60,7 +60,7 @@ class _Project(ThreadedApplication):
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
         # ``job.run`` works in its caller's thread, which may be reading from a cursor.
-        close = _close_old_connections if threading.current_thread().name.startswith(_OUR_THREADS) else lambda: None
+        close = _close_connections if threading.current_thread().name.startswith(_OUR_THREADS) else lambda: None
         close()
         try:
             yield
@@ -74,13 +74,16 @@ class _Project(ThreadedApplication):
             try:
                 yield
             finally:
-                await sync_to_async(_close_old_connections)()
+                await sync_to_async(_close_connections)()
 
 
-def _close_old_connections() -> None:
-    """Django does that around each request. A caller's transaction, such as that of a test, is not ours to end."""
+def _close_connections() -> None:
+    """Close this thread's connections, unless the caller has a transaction open, as a test does.
+
+    ``CONN_MAX_AGE`` is ignored, because this thread may be idle for a day and nothing would close its connection meanwhile.
+    """
     if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
-        close_old_connections()
+        connections.close_all()
 
 
 _project: Final = _Project()
