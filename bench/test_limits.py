@@ -25,10 +25,10 @@ from bench.group import greet, read_frame, running_echo, running_group
 from bench.peers.users import in_threads
 from bench.report import columns
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.processes import SWITCH
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.core.runtime.io_thread import IoThread
+from tenure.core.runtime.processes import SWITCH
 from tenure.testing import NodeGroup, eventually, free_ports
 
 Show = Callable[[str, list[str]], None]

@@ -1,8 +1,6 @@
 from collections.abc import Callable
 from typing import Any, final
 
-def open_process(process: int) -> int: ...
-
 @final
 class SharedSocket:
     fd: int

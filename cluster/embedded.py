@@ -19,7 +19,6 @@ from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello, Welcome
-from tenure.cluster.platform.processes import can_meet
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability
@@ -28,6 +27,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoService, IoThread
+from tenure.core.runtime.processes import can_meet
 from tenure.core.runtime.waiters import report_blocked_loop
 
 READY_TIMEOUT_S: Final = 30.0

@@ -63,12 +63,12 @@ HOMES: dict[str, tuple[str, ...]] = {
         ENV,
         "cluster/platform/env.py",
         "cluster/platform/sockets.py",
-        "cluster/platform/processes.py",
+        "src/tenure/core/runtime/processes.py",
         "src/tenure/cli/",
         TESTING,
     ),
     "ssl": ("cluster/net/tls.py",),
-    "select": (PROVIDERS, "cluster/platform/env.py", "cluster/platform/processes.py", "src/tenure/cli/"),
+    "select": (PROVIDERS, "cluster/platform/env.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/"),
     "selectors": (ENV,),
     "fcntl": ("cluster/platform/files.py",),
     "mmap": (),
@@ -92,7 +92,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "http": ("src/tenure/cli/group/demo_service.py", "src/tenure/cli/group/demo_worker.py"),
 }
 OPENERS = (
-    "cluster/platform/files.py", "cluster/platform/machine.py", "cluster/platform/processes.py", "src/tenure/cli/", "cluster/net/tls.py",
+    "cluster/platform/files.py", "cluster/platform/machine.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/", "cluster/net/tls.py",
     PROVIDERS,
 )  # fmt: skip
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})

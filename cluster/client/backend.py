@@ -26,7 +26,6 @@ from tenure.cluster.client.witness import Witness
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
-from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core import arguments
@@ -42,6 +41,7 @@ from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.env import default_node_id
 from tenure.core.runtime.io_thread import IoThread
+from tenure.core.runtime.processes import can_meet, own_mark
 from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.values import (
     ClusterStatus,

@@ -14,7 +14,6 @@ from tenure.cluster.client.operations import Operation, VerbRequest, nothing
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
-from tenure.cluster.platform.processes import can_meet, own_mark
 from tenure.cluster.protocol.codes import Op
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
@@ -22,6 +21,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
+from tenure.core.runtime.processes import can_meet, own_mark
 
 _PING: Final = Operation("connect", (int(Op.PING),), nothing, anywhere=True)
 

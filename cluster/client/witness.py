@@ -1,6 +1,6 @@
 """A dead process frees its names at once: another process of its machine tells the raft leader. A dead raft leader is replaced as soon.
 
-``docs/guarantees.md`` has the rule. The kernel's part is in ``cluster/platform/processes.py``.
+``docs/guarantees.md`` has the rule. The kernel's part is in ``src/tenure/core/runtime/processes.py``.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.platform.ports import Env
-from tenure.cluster.platform.processes import Neighbours
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
+from tenure.core.runtime.processes import Neighbours
 
 logger = logging.getLogger(__name__)
 

@@ -16,11 +16,11 @@ from tenure.cluster.net.handshake_stream import HandshakeStream, session_to
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.net.stream import Stream
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.platform.files import release_after_fork
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
+from tenure.core.runtime.forks import release_after_fork
 
 logger = logging.getLogger(__name__)
 

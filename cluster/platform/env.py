@@ -16,12 +16,13 @@ from typing import Any
 from weakref import WeakSet
 
 from tenure.cluster._file import SyncedWrites
-from tenure.cluster.platform.files import RealDisk, release_connection_after_fork
+from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.platform.ports import Disk, Listener, SyncThread
 from tenure.cluster.platform.sockets import SocketListener, open_sockets, set_options
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import LoopEnv
+from tenure.core.runtime.forks import release_connection_after_fork
 
 
 def is_numeric(host: str) -> bool:

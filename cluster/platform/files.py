@@ -1,4 +1,4 @@
-"""Files of this machine: data directories, locks, and descriptors that a forked child must not keep.
+"""Files of this machine: data directories and locks.
 
 Recovery replaces a data directory by another that it made beside it (``replace``). A node refuses to start where that was interrupted.
 """
@@ -9,55 +9,16 @@ import contextlib
 import errno
 import fcntl
 import os
-from asyncio import BaseTransport
-from typing import Final, Protocol
-from weakref import WeakSet
+from typing import Final
 
 from tenure.cluster._file import WritableFile
 from tenure.cluster.platform.ports import File
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime.forks import release_after_fork
 
 BEFORE: Final = ".before-recover"
 BESIDE: Final = ".recovered"
 META: Final = "meta"
-
-
-# Descriptors. A copy in a forked child would keep a lock, a port or a connection of a process that has ended, and block its successor.
-
-
-class _Descriptor(Protocol):
-    def fileno(self) -> int:
-        """Return -1 when it is closed."""
-
-
-_descriptors: WeakSet[_Descriptor] = WeakSet()
-_connections: WeakSet[BaseTransport] = WeakSet()
-
-
-def release_after_fork(descriptor: _Descriptor) -> None:
-    """Release this lock or socket in every child that is forked while it is open."""
-    _descriptors.add(descriptor)
-
-
-def release_connection_after_fork(transport: BaseTransport) -> None:
-    """Do the same for a connection of an event loop, whose socket cannot be referenced weakly."""
-    _connections.add(transport)
-
-
-def _release_all() -> None:
-    found = [*_descriptors, *(transport.get_extra_info("socket") for transport in _connections)]
-    numbers = [number for each in found if each is not None and (number := each.fileno()) >= 0]
-    if not numbers:
-        return
-    # Replaced, not closed: an owner that still uses the number would close another file that got it later.
-    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for number in numbers:
-        os.dup2(nothing, number, inheritable=False)
-    os.close(nothing)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_release_all)
 
 
 class LockedFile:

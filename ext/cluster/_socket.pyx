@@ -3,8 +3,6 @@
 
 Each method runs to its end without giving up the interpreter, but for the wait in ``ask``. So no other thread and no signal handler ever
 finds the socket half used. Only Linux has what this needs (epoll).
-
-And one system call, ``open_process``, which some builds of Python lack.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -23,11 +21,6 @@ cdef extern from *:
     #include <unistd.h>
     #ifdef __linux__
     #include <sys/epoll.h>
-    #include <sys/syscall.h>
-    #ifndef SYS_pidfd_open
-    #define SYS_pidfd_open 434
-    #endif
-    static int pidfd_of(int process) { return (int)syscall(SYS_pidfd_open, process, 0); }
     static int new_poller(void) { return epoll_create1(EPOLL_CLOEXEC); }
     static int watch(int poller, int fd, int first, int on) {
         struct epoll_event event = {.events = on ? EPOLLIN : 0};
@@ -35,7 +28,6 @@ cdef extern from *:
     }
     #else
     #define MSG_NOSIGNAL 0
-    static int pidfd_of(int process) { errno = ENOSYS; return -1; }
     static int new_poller(void) { errno = ENOSYS; return -1; }
     static int watch(int poller, int fd, int first, int on) { return -1; }
     #endif
@@ -45,7 +37,6 @@ cdef extern from *:
         return poll(&polled, 1, timeout_ms);
     }
     """
-    int pidfd_of(int process)
     int new_poller()
     int watch(int poller, int fd, int first, int on)
     int copy_of(int fd)
@@ -184,19 +175,6 @@ cdef class SharedSocket:
             return PyBytes_FromStringAndSize(buffer + 4, size - 4)
         self._unread = PyBytes_FromStringAndSize(buffer, size)
         return b""
-
-
-def open_process(int process) -> int:
-    """``os.pidfd_open``: a descriptor that is readable when the process has ended. Python has it only if its builder's system had it.
-
-    Raises:
-        ProcessLookupError: there is no such process.
-        OSError: this system cannot do it, or has no descriptor left.
-    """
-    cdef int life = pidfd_of(process)
-    if life < 0:
-        PyErr_SetFromErrno(OSError)
-    return life
 
 
 cdef bint answers(const char *data, Py_ssize_t size, uint64_t number) noexcept:

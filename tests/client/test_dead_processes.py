@@ -13,10 +13,10 @@ import pytest
 
 import tenure
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.platform import processes
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
+from tenure.core.runtime import processes
 from tests.cli.support_cli import environ
 from tests.client.fake_cluster import LOST_REQUEST
 from tests.client.support import World, story
@@ -28,11 +28,11 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems l
 
 FAMILY = """
 import os, subprocess, sys
-from tenure.cluster.platform.processes import left_running, origin_of, own_mark
+from tenure.core.runtime.processes import left_running, origin_of, own_mark
 mark = own_mark()
 def start(code):
     return subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-child = start("from tenure.cluster.platform.processes import own_mark; print(own_mark(), flush=True); input()")
+child = start("from tenure.core.runtime.processes import own_mark; print(own_mark(), flush=True); input()")
 childs = int(child.stdout.readline())
 origin = origin_of(child.pid)
 assert left_running(childs, origin) == child.pid, "its parent is not its child"
@@ -43,7 +43,7 @@ assert left_running(mark, origin_of(os.getpid())) == os.getpid()
 LATE = """
 import subprocess
 child = subprocess.Popen(["sleep", "60"])
-from tenure.cluster.platform.processes import own_mark
+from tenure.core.runtime.processes import own_mark
 assert own_mark() == 0
 child.kill()
 """
@@ -51,7 +51,7 @@ ALONE = """
 import resource, subprocess, tenure
 coordinator = tenure.connect("127.0.0.1:1", wait=False)
 child = subprocess.Popen(["sleep", "60"])
-from tenure.cluster.platform.processes import own_mark
+from tenure.core.runtime.processes import own_mark
 try:
     assert resource.prlimit(child.pid, resource.RLIMIT_RTTIME)[0] == own_mark() != 0, "started before any other process came"
 finally:
@@ -59,7 +59,7 @@ finally:
 """
 LIAR = """
 import select, socket, sys
-from tenure.cluster.platform.processes import _MESSAGE, own_mark
+from tenure.core.runtime.processes import _MESSAGE, own_mark
 from tests.unprivileged import become_anybody
 cluster, client, user = sys.argv[1:]
 claim = _MESSAGE.pack(bytes.fromhex(client), own_mark())
@@ -79,7 +79,7 @@ print(len(met))
 """
 RUNNING_AWAY = """
 import os, resource, select, sys, time
-from tenure.cluster.platform.processes import left_running, origin_of, own_mark
+from tenure.core.runtime.processes import left_running, origin_of, own_mark
 stop, going_on = os.pipe()
 answer, question = os.pipe()
 if not (first := os.fork()):
@@ -112,7 +112,7 @@ print(time.monotonic() - began)
 CROWDED = """
 import asyncio, os, resource, subprocess, sys
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.processes import Neighbours, socket_name
+from tenure.core.runtime.processes import Neighbours, socket_name
 CROWD = '''
 import socket, sys
 crowd = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(100)]

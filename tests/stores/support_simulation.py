@@ -1,83 +1,91 @@
-"""Several processes and one store in virtual time. The processes run the real rules, tasks and timers.
+"""Several processes and one store in virtual time. The processes run the real rules, tasks, batches and timers.
 
-Messages get lost or come late, processes stand still or are cut off, and their clocks run up to 0.5 % fast or slow.
-An operator revokes leases. Each world has one more fault: see ``FAULTS``.
+A world has two phases. In the first, messages are lost or late, processes are frozen, cut off or killed, and an operator revokes
+leases. Each world also has one fault of its own: see ``FAULTS``. In the second phase the network and the processes are healthy,
+although a wrong clock stays wrong. Safety is checked throughout, and these promises of liveness after the last fault:
+
+- Every name is granted again within ``REGRANT_S``, and a distant caller that queues gets it within ``QUEUED_S``.
+- Every revocation and every record write of a healthy holder succeeds, and no error is reported as an outage.
+- No healthy holder loses its lease.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import heapq
 import itertools
 import random
-from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
-from tenure.core.arguments import AcquireSpec
-from tenure.core.errors import CoordinationError, FencedError, Unavailable, VersionConflictError
-from tenure.core.held_leases import HeldLeases
-from tenure.core.promises import Promises
-from tenure.core.values import Outcome
-from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
-from tenure.stores.holding import DefaultTimeout, Holding, StoreLease
-from tenure.stores.rules.documents import Documents, Rule, Scan, decode
-from tenure.stores.rules.grace import Grace
-from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.records import RecordWrite, record_in
-from tenure.stores.rules.sweep import sweep
-from tenure.stores.runner import StoreLoop, Task
-from tenure.stores.store import Read, Swap
+from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
+from tenure.stores.rules.bodies import NameBody, RecordBody, decode
+from tenure.stores.rules.requests import EndTransactions, Scan
 from tests.history import checker
 from tests.history.calls import read_calls, read_holds
 from tests.history.record_checker import check_records
 from tests.history.recorder import Recorder
+from tests.stores.support_simulated_process import NAMES, START, Process, Timer, unique
 
-FAULTS = ("store's clock", "client's clock", "store forgets", "sweep")
-START = 1_800_000_000.0
-GRACE_S = 2.0
-LENGTH_S = 25.0
-# By name, the ``max_leaders`` that callers choose from.
-NAMES = {"one": (1,), "group": (1, 2, 2, 3)}
+# In the last two, no message is lost. Holders write one record per item as fast as they can, or hundreds of records concurrently
+# before they are killed. The other callers are up to 80 ms further away.
+FAULTS = ("store's clock", "client's clock", "store forgets", "sweep", "busy holder", "killed writer")
+# A late message may renew the longest lease, and then come a grace period, a dead waiter's turn and a poll.
+REGRANT_S = 5.0 + 8.0 + 2.0 + 2.0 + 2.0
+# The same, and then every other caller may be served first.
+QUEUED_S = REGRANT_S + 30.0
+# Messages of the first phase may arrive for so long, and calls may wait for them.
+AFTERMATH_S = 6.0
 # These limits are smaller than in the product, so that a short history reaches them.
-SHRUNK = {"names.EVENTS_KEPT": 1, "sweep.IDLE_S": 1.5, "leases.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
-
-Program = Generator[Any, Any, None]
-"""Yields seconds to sleep or a task to wait for, and gets the task's value or error."""
-
-
-@dataclass
-class Timer:
-    work: Callable[[], object]
-    cancelled: bool = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
+SHRUNK = {"names.EVENTS_KEPT": 1, "names.SETTLED_AT_A_TIME": 4}
+SHRUNK_FOR_SWEEPS = {"sweep.IDLE_S": 1.5, "grants.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
 
 
 class World:
-    """The store, the network and the history of one seed."""
+    """The store, the network and the history of one seed.
+
+    Attributes:
+        calm_at: when the first phase ends.
+        healthy_at: from when on calls must succeed.
+        stuck: the violations of liveness.
+    """
 
     def __init__(self, seed: int, fault: str) -> None:
-        self.random = random.Random(seed)
+        self.random = draw = random.Random(seed)
+        self.fault = fault
+        self.lossy = fault not in FAULTS[-2:]
+        self.calm_at = 25.0 if self.lossy else 6.0
+        self.healthy_at = self.calm_at + AFTERMATH_S if self.lossy else 0.0
+        self.grace_s = 2.0 if self.lossy else 30.0
+        self.force, self.batches, self.notifies, self.fences = (draw.random() < 0.5 for _ in range(4))
         self.now = self.store_ahead = 0.0
         self.epoch = FIRST_EPOCH
         self.documents: dict[str, Document] = {}
         self.earlier: list[dict[str, Document]] = [{}]
+        # The name and token of each open fenced transaction, with what to call if it is aborted.
+        self.transactions: dict[tuple[str, int], Callable[[], object]] = {}
         self.history = Recorder(lambda: self.now)
-        # When a record was written, and under which token.
-        self.landed: list[tuple[float, int]] = []
-        # By token, when a forced revocation was first written. Its holder may work on until it hears of that.
+        # By token: when the store first listed its lease, when it first showed it as over, and when its holder was told.
+        self.listed: dict[int, float] = {}
+        self.ended: dict[int, float] = {}
+        self.told: dict[int, tuple[str, float]] = {}
+        # When a record was written, and the name and token of its writer.
+        self.landed: list[tuple[float, str, int]] = []
+        # By token, when a forced revocation was first written. Its holder may continue until it hears of that.
         self.forced: dict[int, float] = {}
-        self.force = self.random.random() < 0.5
-        self.told: set[int] = set()
+        self.revoked: set[int] = set()
         self.wrong: list[str] = []
-        self.fault = fault
+        self.stuck: list[str] = []
+        self.probes = set(NAMES)
         self._queue: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
-        self.processes = [Process(self, f"p{number}") for number in range(3)]
+        self._names = (f"p{number}" for number in itertools.count())
+        self.processes: list[Process] = []
+
+    @property
+    def calm(self) -> bool:
+        return self.now >= self.calm_at
 
     def at(self, delay_s: float, work: Callable[[], object]) -> Timer:
         timer = Timer(work)
@@ -85,30 +93,50 @@ class World:
         return timer
 
     def run(self) -> list[str]:
-        """Returns what is wrong."""
-        for process in (*self.processes, self.processes[0]):
-            process.follow(process.program())
-        self.processes[1].follow(self.processes[1].operator())
-        for _ in range(8):
-            self.at(self.random.uniform(0, LENGTH_S), self._disturb)
+        """Returns the violations of safety. Those of liveness are in ``stuck``."""
+        draw = self.random
+        far_s = draw.uniform(0.01, 0.04)
+        for distance_s, programs in ((0.0, 2), (far_s, 1), (draw.choice((0.0, far_s)), 1)):
+            self.start(distance_s, programs)
+        self._operator = self.processes[1]
+        self._operator.follow(self._operator.operator())
+        for _ in range(8 * self.lossy):
+            self.at(draw.uniform(0, self.calm_at), self._disturb)
+        self.at(self.calm_at, self._probe)
         with contextlib.ExitStack() as stack:
-            for limit, value in SHRUNK.items():
-                if self.fault == "sweep" or limit == "names.EVENTS_KEPT":
-                    stack.enter_context(mock.patch(f"tenure.stores.rules.{limit}", value))
-            while self._queue and self.now < LENGTH_S:
+            for limit, value in (SHRUNK | (SHRUNK_FOR_SWEEPS if self.fault == "sweep" else {})).items():
+                stack.enter_context(mock.patch(f"tenure.stores.rules.{limit}", value))
+            while self.now < self.healthy_at + 5.0 or (self.probes and self.now < self.calm_at + QUEUED_S):
                 self.now, _, timer = heapq.heappop(self._queue)
                 if not timer.cancelled:
                     timer.work()
+        self.stuck += [f"a caller that queued for {name!r} did not get it" for name in sorted(self.probes)]
+        for name in NAMES:
+            if not any(each == name and 0 <= at - self.calm_at <= REGRANT_S for each, at in self.told.values()):
+                self.stuck.append(f"{name!r} was not granted again")
         return self._judge()
+
+    def start(self, distance_s: float, programs: int) -> Process:
+        process = Process(self, next(self._names), distance_s, programs)
+        self.processes.append(process)
+        for _ in range(programs):
+            process.follow(process.program())
+        return process
+
+    def _probe(self) -> None:
+        process = self.start(0.04, 0)
+        for name in NAMES:
+            process.follow(process.probe(name, QUEUED_S))
+
+    # Faults.
 
     def _disturb(self) -> None:
         draw, process = self.random, self.random.choice(self.processes)
         if draw.random() < 0.6:
-            setattr(
-                draw.choice(self.processes),
-                draw.choice(("frozen_until", "cut_off_until")),
-                self.now + draw.uniform(0.5, 6),
-            )
+            until = min(self.calm_at, self.now + draw.uniform(0.5, 6))
+            setattr(draw.choice(self.processes), draw.choice(("frozen_until", "cut_off_until")), until)
+        elif draw.random() < 0.3:
+            self.kill(draw.choice(self.processes))
         if self.fault == "store's clock":
             self.store_ahead = draw.choice((-3600, -5, 5, 3600))
         elif self.fault == "client's clock":
@@ -116,28 +144,59 @@ class World:
         elif self.fault == "store forgets" and draw.random() < 0.4:
             self.forget()
 
+    def kill(self, process: Process) -> None:
+        """Another process takes its place, and a witness may notice. The operator's process is spared."""
+        if self.calm or process.dead or process is self._operator:
+            return
+        process.dead = True
+        self.processes.remove(process)
+        self.start(self.random.choice((0.0, 0.04)), process.programs)
+        if self.random.random() < 0.5:
+            self.random.choice(self.processes).witness(process)
+
     def forget(self) -> None:
         """The store loses all writes, the last ones, or none."""
-        left = self.random.choice([{}, self.random.choice(self.earlier[-8:]), self.documents])
-        self.documents, self.epoch = dict(left), f"epoch {self.now}"
+        if not self.calm:
+            left = self.random.choice([{}, self.random.choice(self.earlier[-8:]), self.documents])
+            self.documents, self.epoch, self.transactions = dict(left), f"epoch {self.now}", {}
 
-    def _delay_s(self) -> float:
-        return self.random.uniform(0.5, 5) if self.random.random() < 0.03 else self.random.uniform(0.001, 0.03)
+    # The network.
 
-    def send(self, process: Process, request: Read | Swap | Scan, answer: Callable[[Any], object]) -> None:
+    def _lost(self) -> bool:
+        return self.lossy and not self.calm and self.random.random() < 0.02
+
+    def _delay_s(self, process: Process) -> float:
+        draw = self.random
+        if self.lossy and not self.calm:
+            return draw.uniform(0.5, 5) if draw.random() < 0.03 else draw.uniform(0.001, 0.03)
+        return process.distance_s + draw.uniform(0.002, 0.004)
+
+    def send(self, process: Process, requests: list[Any], answer: Callable[[list[Any]], object]) -> None:
         def arrive() -> None:
-            result: object
-            if isinstance(request, Scan):
-                result = {key: self._seen(key) for key in self.documents if key.startswith(request.prefix)}, None
-            else:
-                result = self._seen(request.key) if isinstance(request, Read) else self._swap(*request)
-            if self.fault == "sweep" and self.random.random() < 0.03:
-                process.frozen_until = self.now + self.random.uniform(3, 8)
-            if self.random.random() > 0.02:
-                process.call_later(self._delay_s(), answer, result)
+            # A batch promises no order.
+            order = self.random.sample(range(len(requests)), len(requests))
+            results = {place: self._execute(requests[place]) for place in order}
+            if self.fault == "sweep" and not self.calm and self.random.random() < 0.03:
+                process.frozen_until = min(self.calm_at, self.now + self.random.uniform(3, 8))
+            if not self._lost():
+                process.call_later(self._delay_s(process), answer, [results[place] for place in sorted(results)])
 
-        if self.now >= process.cut_off_until and self.random.random() > 0.02:
-            self.at(self._delay_s(), arrive)
+        if self.now >= process.cut_off_until and not self._lost():
+            self.at(self._delay_s(process), arrive)
+
+    # The store.
+
+    def _execute(self, request: Any) -> Any:
+        if isinstance(request, Read):
+            return self._seen(request.key)
+        if isinstance(request, Swap):
+            return self._swap(*request)
+        if isinstance(request, Scan):
+            return {key: self._seen(key) for key in self.documents if key.startswith(request.prefix)}, None
+        if isinstance(request, EndTransactions):
+            for token in request.tokens:
+                self.transactions.pop((request.key[2:], token), lambda: None)()
+        return None
 
     def _seen(self, key: str) -> Seen:
         found, now = self.documents.get(key), START + self.now + self.store_ahead
@@ -147,22 +206,47 @@ class World:
         before = self._seen(key)
         if before.version != version:
             return False, before
-        self.earlier.append(dict(self.documents))
+        if new is not None and any((key[2:], token) in self.transactions for token in new.fences):
+            return False, before._replace(blocked=True)
+        if self.fault == "store forgets":
+            self.earlier.append(dict(self.documents))
         if new is None:
             del self.documents[key]
-        else:
-            self.documents[key] = new
-            self._watch(decode(key, before), decode(key, self._seen(key)))
+            return True, self._seen(key)
+        self.documents[key] = new
+        if key.startswith("n/"):
+            self._watch(key[2:], decode(NameBody, key, before.value), decode(NameBody, key, new.value))
+        elif key.startswith("r/"):
+            record = decode(RecordBody, key, new.value)
+            if record.token and record.version != decode(RecordBody, key, before.value).version:
+                self.landed.append((self.now, record.name, unique(record.name, record.token)))
+        for process in self.processes if new.wake and self.notifies else ():
+            if not self._lost():
+                process.call_later(self._delay_s(process), process.loop.heard, key, new.wake)
         return True, self._seen(key)
 
-    def _watch(self, before: dict[str, Any], body: dict[str, Any]) -> None:
-        if body.get("version") != before.get("version"):
-            self.landed.append((self.now, body["by"]))
-        holders = {each["token"]: each["slot"] for each in body.get("holders", ())}
-        if body.get("revocations") != before.get("revocations"):
-            for each in before.get("holders", ()):
-                if each["token"] not in holders and self.force:
-                    self.forced.setdefault(each["token"], self.now)
+    def fence(self, name: str, token: int, aborted: Callable[[], object]) -> None:
+        """As ``tenure_fence``: begin a transaction if the store lists the lease."""
+        body = decode(NameBody, name, self._seen(f"n/{name}").value)
+        if any(each.token == token and not each.ended for each in body.holders):
+            self.transactions[name, token] = aborted
+
+    # The checks of safety.
+
+    def _watch(self, name: str, before: NameBody, body: NameBody) -> None:
+        holders = {unique(name, each.token): each.slot for each in body.holders}
+        live = {unique(name, each.token) for each in body.holders if not each.ended}
+        for token in {unique(name, each.token) for each in before.holders} - live:
+            self.ended.setdefault(token, self.now)
+        for token in holders.keys() - self.listed.keys():
+            self.listed[token] = self.now
+            if open_ones := [each for of, each in self.transactions if of == name and unique(of, each) not in holders]:
+                self.wrong.append(f"at {self.now:.4f} {name!r} was granted beside a transaction of {open_ones}")
+        for revocation in body.revocations.keys() - before.revocations.keys():
+            for token in (unique(name, each) for each in body.revocations[revocation]):
+                self.revoked.add(token)
+                if self.force:
+                    self.forced.setdefault(token, self.now)
         slots = [slot for token, slot in holders.items() if token in self.told]
         if len(slots) > len(set(slots)):
             self.wrong.append(f"at {self.now:.4f} the store confirmed two holders of one slot: {holders}")
@@ -176,166 +260,13 @@ class World:
             for hold in ordered:
                 hold.held_at = min(hold.held_at, self.forced.get(hold.token, hold.held_at))
             wrong += twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
-            if name == "one" and self.fault != "store forgets":
-                wrong += check_records(calls.values())
-                late = [
-                    (at, token)
-                    for at, token in self.landed
-                    for hold in ordered
-                    if hold.token > token and hold.told < at
-                ]
-                wrong += [
-                    f"a write under token {token} landed at {at:.4f}, after its successor had begun"
-                    for at, token in late
-                ]
+        if self.fault != "store forgets":
+            # The holders of a group may write one record in any order of their tokens.
+            wrong += check_records(call for call in calls.values() if call.names[0].startswith("one/"))
+            for at, name, token in self.landed:
+                if at > self.ended.get(token, at) and any(
+                    each == name and told < at and self.listed[successor] >= self.ended[token] and successor != token
+                    for successor, (each, told) in self.told.items()
+                ):
+                    wrong.append(f"a write under token {token} landed at {at:.4f}, after its successor had begun")
         return wrong
-
-    @property
-    def grants(self) -> int:
-        return sum("grants" in event for event in self.history.events)
-
-
-class Loop(StoreLoop):
-    process: Process
-
-    def send(self, task: Task[Any], request: Any, timeout_s: float) -> None:
-        self.process.world.send(self.process, request, functools.partial(self._answered, task, request))
-
-
-@dataclass
-class Waiter:
-    go_on: Callable[[Any], object]
-    reads = False
-
-    def finish(self, value: Any, error: BaseException | None = None) -> bool:
-        assert error is None or isinstance(error, CoordinationError), error
-        self.go_on(error or value)
-        return True
-
-
-class Process:
-    """One process: its clocks and timers, and the program that it runs."""
-
-    def __init__(self, world: World, name: str) -> None:
-        self.world, self.name, self.random = world, name, world.random
-        self.rate = self.random.uniform(0.995, 1.005)
-        self.wall_ahead = self.frozen_until = self.cut_off_until = 0.0
-        self.loop = loop = Loop(self, lookup.find("memory:"))  # type: ignore[arg-type]
-        loop.process, loop.promises = self, Promises("simulation")
-        self.documents = Documents(self.clock, self.wall, self.entropy, 0.0, True)
-        self.rules = LeaseRules(self.documents, Grace(self.documents, GRACE_S))
-        self.holding = Holding(loop, HeldLeases(loop), self.rules, DefaultTimeout(self.random.choice((1.0, 5.0))))
-        loop.listeners = (self.holding.held,)
-
-    def clock(self) -> float:
-        return 1000 + self.world.now * self.rate
-
-    def wall(self) -> float:
-        return START + self.world.now + self.wall_ahead
-
-    def entropy(self, size: int) -> bytes:
-        return self.random.randbytes(size)
-
-    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
-        def due() -> None:
-            if self.world.now < self.frozen_until:
-                self.world.at(self.frozen_until - self.world.now, due)
-            elif not timer.cancelled:
-                fn(*args)
-
-        timer = self.world.at(delay_s / self.rate + 1e-6, due)
-        return timer
-
-    def call_from_thread(self, fn: Callable[..., object], *args: object) -> None:
-        self.call_later(0.0, fn, *args)
-
-    def follow(self, program: Program, value: Any = None) -> None:
-        step = program.send(value)
-        if isinstance(step, float):
-            self.call_later(step, self.follow, program)
-        else:
-            self.loop.start(step, Waiter(functools.partial(self.call_later, 0.0, self.follow, program)))
-
-    def operator(self) -> Program:
-        draw, world = self.random, self.world
-        while True:
-            yield draw.uniform(0.0, 1.0 if world.fault == "sweep" else 6.0)
-            if world.fault == "sweep":
-                yield Task(self.loop, "sweep", lambda _: sweep(self.rules), 1.0)
-            else:
-                if world.fault == "store forgets" and draw.random() < 0.3:
-                    # The revoked holder may hear of nothing until the store has failed over.
-                    draw.choice(world.processes).cut_off_until = world.now + 0.9
-                    world.at(0.8, world.forget)
-                yield self._revocation(draw.choice(list(NAMES)))
-
-    def _revocation(self, name: str) -> Task[int]:
-        revocation = self.documents.new_id()
-        return Task(
-            self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, self.world.force, revocation), 1.0
-        )
-
-    def program(self) -> Program:
-        draw, history, sweeps = self.random, self.world.history, self.world.fault == "sweep"
-        while True:
-            names = draw.choice((["one"], ["one"], ["one"], ["group"], ["group"], ["one", "group"]))
-            most, lease_ms = draw.choice(NAMES[names[0]]), draw.choice((1000, 1000, 8000))
-            wait_ms, min_ms = draw.choice((0, 20_000 if sweeps else 3000)), draw.choice((0, 0, 500))
-            spec = AcquireSpec(
-                tuple(map(str.encode, names)), lease_ms, wait_ms, most, min_ms, draw.random() < 0.6, b"", b"p", True
-            )
-            numbers = [history.call(self.name, "acquire", [name], max_leaders=most) for name in names]
-            got = yield self.holding.acquire(spec, self.holding.timeout_s)
-            if isinstance(got, list):
-                for number, lease in zip(numbers, got, strict=True):
-                    history.returned(number, "ok", grants=[[lease.shown, lease.slot, lease.token]])
-                    self.world.told.add(lease.token)
-                    self._look(lease)
-                for lease in got:
-                    yield from self._work(lease, draw.randint(0, 1 if sweeps else 3))
-            yield draw.uniform(0.0, 4.0 if sweeps else 0.5)
-
-    def _look(self, lease: StoreLease) -> None:
-        """As a thread of the application would, also while the I/O thread stands still."""
-        left = 0.0 if lease.reason else lease.deadline() - self.clock()
-        self.world.history.look(self.name, lease.token, left > 0, left)
-        if left > 0:
-            self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._look, lease))
-
-    def _work(self, lease: StoreLease, actions: int) -> Program:
-        draw = self.random
-        for _ in range(actions):
-            yield draw.uniform(0.0, 1.5)
-            if draw.random() < 0.2:
-                yield self.holding.extend(lease, draw.choice((500, 4000)))
-            elif lease.shown == "one":
-                yield from self._write(lease)
-        lease.give_back()
-        if draw.random() < 0.15:
-            # As if it had died.
-            self.holding.held.remove(lease)
-        else:
-            yield self.holding.release(lease, Outcome.COMPLETED)
-
-    def _write(self, lease: StoreLease) -> Program:
-        def read(task: Task[Any]) -> Rule[Any]:
-            return record_in(decode("r/key", (yield from self.documents.read("r/key"))))
-
-        history, expected = self.world.history, None
-        if self.random.random() < 0.3:
-            number = history.call(self.name, "get", ["key"])
-            found = yield Task(self.loop, "get", read, 1.0)
-            if not isinstance(found, CoordinationError):
-                expected = found.version if found else 0
-                history.returned(number, "ok", version=expected, value=found and found.value.decode())
-        write = RecordWrite("key", self.documents.new_id().encode(), lease.hold, expected, self.documents.new_id())
-        number = history.call(
-            self.name, "put", ["key"], value=(write.value or b"").decode(), expected=expected, token=lease.token
-        )
-        task = Task(self.loop, "put", lambda _: write.run(self.rules), self.holding.timeout_s)
-        task.ended = lambda _: write.end()
-        written = yield task
-        if not isinstance(written, CoordinationError):
-            history.returned(number, "ok", version=written.version)
-        elif isinstance(written, (FencedError, VersionConflictError, Unavailable)):
-            history.returned(number, "fail")

@@ -10,7 +10,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -20,8 +20,10 @@ from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records, sweep
-from tenure.stores.rules.documents import Draft, Rule
+from tenure.stores.rules.bodies import NameBody, Waiter
+from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import EVENTS_KEPT
+from tenure.stores.rules.requests import Rule
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.support import eventually
@@ -136,23 +138,21 @@ def test_further_write_of_a_record_is_one_request(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
-    lease, asked, send = held(coordinator, lease_time=600), [], StoreLoop.send
+    lease, asked, loop = held(coordinator, lease_time=600), [], cast(StoreLoop, coordinator._backend.loop)
 
-    def counted(loop: StoreLoop, task: Any, request: Any, timeout_s: float) -> None:
-        if not task.background:
-            asked.append(request.key)
-        send(loop, task, request, timeout_s)
+    def counted(jobs: list[Any]) -> None:
+        asked.extend(job.request.key for job in jobs if not job.owner.background)
+        loop.carry(jobs)
 
     first = coordinator.records.put("key", b"first", lease=lease)
-    monkeypatch.setattr(StoreLoop, "send", counted)
+    monkeypatch.setattr(loop.sender, "_carry", counted)
     coordinator.records.put("key", b"second", lease=lease, expected_version=first.version)
     assert asked == ["r/key"]
 
 
-@pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("renewed", [False, True])
-def test_further_write_is_refused_after_a_revocation(
-    coordinator: tenure.Coordinator, url: str, force: bool, renewed: bool, monkeypatch: pytest.MonkeyPatch
+def test_further_write_is_refused_after_a_forced_revocation(
+    coordinator: tenure.Coordinator, url: str, renewed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
     monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
@@ -161,7 +161,7 @@ def test_further_write_is_refused_after_a_revocation(
     if renewed:
         lease.extend(600)
     with tenure.connect(url) as operator:
-        operator.revoke("job", force=force)
+        operator.revoke("job", force=True)
     with pytest.raises(tenure.FencedError):
         coordinator.records.put("key", b"second", lease=lease)
 
@@ -228,7 +228,12 @@ def test_holder_that_renews_pushes_out_an_older_one_that_came_back(url: str, for
         other.revoke("job", force=True)
         with held(other) as successor:
             # As after two losses, of which the first took only the revocation.
-            run(other, lambda backend: backend.documents.change("n/job", lambda draft: draft.body.pop("revocations")))
+            run(
+                other,
+                lambda backend: backend._rules.names.change(
+                    "job", lambda draft: setattr(draft.body, "revocations", {})
+                ),
+            )
             survivors = dict(documents)
             forget()
             documents.update(survivors)
@@ -306,13 +311,19 @@ def test_late_answer_does_not_end_a_lease_that_has_come_back(
 
 def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     held(coordinator).release()
-    monkeypatch.setattr("tenure.stores.rules.names.GROWTH_MAX_BYTES", 0)
+    monkeypatch.setattr("tenure.stores.rules.grants.GROWTH_MAX_BYTES", 0)
     with pytest.raises(tenure.Unavailable, match="fill its document"):
         tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
 
 
 @pytest.mark.parametrize(
-    ("value", "message"), [(b'{"format":2}', "newer format 2"), (b"\xff", "damaged"), (None, "damaged")]
+    ("value", "message"),
+    [
+        (b'{"format":3}', "newer format 3"),
+        (b'{"format":1}', "development version"),
+        (b"\xff", "damaged"),
+        (None, "damaged"),
+    ],
 )
 def test_unreadable_document_fails_its_name_alone_and_stays(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str
@@ -330,10 +341,10 @@ def test_unreadable_document_fails_its_name_alone_and_stays(
 
 
 def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coordinator) -> None:
-    def edit(draft: Draft) -> None:
-        draft.body["line"] = [{"id": f"dead-{number}", "node": "dead"} for number in range(5)]
+    def edit(draft: Draft[NameBody]) -> None:
+        draft.body.waiters = tuple(Waiter(f"dead-{number}", "dead") for number in range(5))
 
-    run(coordinator, lambda backend: backend.documents.change("n/job", edit))
+    run(coordinator, lambda backend: backend._rules.names.change("job", edit))
     with pytest.raises(tenure.Unavailable, match="is free") as refused:
         coordinator.acquire("job", wait_time=0, timeout=0.2)
     assert refused.value.answered

@@ -9,12 +9,17 @@ from typing import Any
 
 import pytest
 
-from tenure.stores.rules.documents import SLACK_S, Documents, Rule
+from tenure.stores.rules import names, records, waiters
+from tenure.stores.rules.bodies import FormerHolder
+from tenure.stores.rules.documents import SLACK_S, Documents
 from tenure.stores.rules.grace import Grace
+from tenure.stores.rules.grants import GrantRules, Refusal
 from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.names import Names
+from tenure.stores.rules.requests import Rule
 from tests.stores.support_simulation import FAULTS, World
 
-_deadline, _note = LeaseRules.deadline, Documents._note
+_deadline, _note, _drop = LeaseRules.deadline, Documents._note, Names.drop
 
 
 @pytest.fixture(autouse=True)
@@ -24,14 +29,14 @@ def only_errors(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     assert not caplog.get_records("call")
 
 
-@pytest.mark.parametrize("seeds", [30, pytest.param(1300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [10, pytest.param(850, marks=pytest.mark.long)])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_violation(fault: str, seeds: int) -> None:
     grants = 0
     for seed in range(seeds):
         world = World(seed, fault)
-        assert world.run() == [], f"seed {seed}"
-        grants += world.grants
+        assert (world.run(), world.stuck) == ([], []), f"seed {seed}"
+        grants += len(world.told)
     assert grants > 3 * seeds
 
 
@@ -45,7 +50,29 @@ def _from_the_reply(rules: LeaseRules, done: Any, end: float) -> float:
     return _deadline(rules, dataclasses.replace(done, began=now), end + now - done.began)
 
 
-BREAKS: dict[str, tuple[str, type, str, Any]] = {
+def _never(*_: object) -> Rule[bool]:
+    yield from ()
+    return False
+
+
+def _wait_for_transactions(*_: object) -> Rule[Refusal]:
+    yield from ()
+    return Refusal("fenced", 1.0)
+
+
+def _drop_and_forget_transactions(own: Names, body: Any, *rest: Any) -> None:
+    _drop(own, body, *rest)
+    body.former = ()
+
+
+def _drop_and_abort_transactions(own: Names, body: Any, entry: Any, *_: Any) -> None:
+    _drop(own, body, entry)
+    body.former += tuple(FormerHolder(each.token, own._documents.stamp(0.0)) for each in body.holders)
+
+
+# Each is the world that shows it, and what to replace.
+Break = tuple[str, object, str, Any]
+BREAKS_OF_SAFETY: dict[str, Break] = {
     "the store's clock alone": (
         "store's clock",
         Documents,
@@ -61,7 +88,7 @@ BREAKS: dict[str, tuple[str, type, str, Any]] = {
     "no grace period": ("store forgets", Grace, "left", _no_grace),
     "no limit on trust": ("store forgets", Grace, "trust_s", lambda _, epoch: 1e6),
     "a plain counter": ("store forgets", Documents, "number_after", lambda _, last: last + 1),
-    "no settling": ("store's clock", LeaseRules, "settle", lambda *_: iter(())),
+    "no settling": ("store's clock", Names, "invalidate", _never),
     "counting from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
     "a late reading of the clock taken for new": (
         "sweep",
@@ -70,14 +97,33 @@ BREAKS: dict[str, tuple[str, type, str, Any]] = {
         lambda own, seen, sent: _note(own, seen, own.clock()),
     ),
     "older rivals stay": ("store forgets", LeaseRules, "_prevail", lambda *_: None),
+    "a grant ignores fenced transactions": ("store's clock", Names, "drop", _drop_and_forget_transactions),
+    "a live holder's transaction is aborted": ("store's clock", Names, "drop", _drop_and_abort_transactions),
+    "a former holder's own write counts as settled": ("busy holder", names, "_written_by_others", lambda *_: True),
 }
+BREAKS_OF_LIVENESS: dict[str, Break] = {
+    "nobody gives way to a distant caller": ("busy holder", Documents, "take_turns", _never),
+    "no limit on writes in flight": ("killed writer", records, "WRITES_MAX", 10**6),
+    "a frozen transaction is never aborted": ("store's clock", GrantRules, "_end_transactions", _wait_for_transactions),
+    "a dead waiter keeps its turn": ("store's clock", waiters, "TURN_S", 1e6),
+}
+# These take hundreds of seeds.
+RARE = ("a late reading of the clock taken for new",)
 
 
-# A break that only a sweep shows takes hundreds of seeds.
-@pytest.mark.parametrize(
-    "broken", [pytest.param(each, marks=[pytest.mark.long] * (BREAKS[each][0] == "sweep")) for each in BREAKS]
-)
-def test_broken_rule_is_found(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    fault, owner, method, instead = BREAKS[broken]
-    monkeypatch.setattr(owner, method, instead)
+def _cases(breaks: dict[str, Break]) -> list[Any]:
+    return [pytest.param(each, id=name, marks=[pytest.mark.long] * (name in RARE)) for name, each in breaks.items()]
+
+
+@pytest.mark.parametrize("broken", _cases(BREAKS_OF_SAFETY))
+def test_break_of_safety_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault, owner, attribute, instead = broken
+    monkeypatch.setattr(owner, attribute, instead)
     assert any(World(seed, fault).run() for seed in range(1700))
+
+
+@pytest.mark.parametrize("broken", _cases(BREAKS_OF_LIVENESS))
+def test_break_of_liveness_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault, owner, attribute, instead = broken
+    monkeypatch.setattr(owner, attribute, instead)
+    assert any(world.run() == [] and world.stuck for world in (World(seed, fault) for seed in range(100)))

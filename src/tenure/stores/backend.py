@@ -1,4 +1,4 @@
-"""The backend on a store: each verb is a rule, run as a task."""
+"""The backend on a store: each operation is a rule, run as a task."""
 
 from __future__ import annotations
 
@@ -27,16 +27,22 @@ from tenure.core.values import (
     WatchGap,
 )
 from tenure.stores.election import Registrations, StoreElection
-from tenure.stores.holding import DefaultTimeout, Holding, hold_of
+from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target
+from tenure.stores.monitor import Monitor
 from tenure.stores.rules import candidates
-from tenure.stores.rules.documents import Documents, Rule, decode
+from tenure.stores.rules.bodies import RecordBody
+from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
-from tenure.stores.rules.leases import RECORDS, LeaseRules
-from tenure.stores.rules.records import RecordWrite, record_in
+from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.names import RECORDS
+from tenure.stores.rules.records import record_in
+from tenure.stores.rules.requests import Rule
 from tenure.stores.rules.sweep import IDLE_S, sweep
-from tenure.stores.runner import StoreLoop, Task
+from tenure.stores.runner import StoreLoop
+from tenure.stores.tasks import Task
 from tenure.stores.views import RecordFeed, Views
+from tenure.stores.witness import Witness
 
 POLL_INTERVAL_S: Final = 5.0
 WATCH_EVERY_S: Final = 1.0
@@ -57,31 +63,34 @@ class StoreBackend(Backend):
 
     Args:
         known: what the store promised at an earlier contact. Without that, ``promises`` are cautious until the store has answered.
+        witness: whether to watch the other processes of this machine, and to be watched by them.
     """
 
     loop: StoreLoop
 
-    def __init__(self, target: Target, timeout_s: float, known: Promises | None = None) -> None:
+    def __init__(self, target: Target, timeout_s: float, known: Promises | None = None, witness: bool = False) -> None:
         io = IoThread("tenure-io", LoopEnv)
         try:
-            loop = StoreLoop(io.env, target)
+            loop = StoreLoop(io.env, target, accepted=known is not None)
         except BaseException:
             io.stop()
             raise
         super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_go_back")
-        self.documents = Documents(loop.clock, loop.wall, loop.entropy, loop.store.clock_step, target.clocks)
+        self.documents = Documents(loop, loop.store.clock_step, target.clocks)
         self.grace = Grace(self.documents, target.grace_s)
-        self._rules = LeaseRules(self.documents, self.grace)
+        self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
         self._registrations = Registrations(self._holding)
         self._views = Views(self._rules)
-        loop.listeners = (self.held, self._registrations)
+        self._monitor = Monitor(self._holding)
+        loop.listeners = (self.held, self._registrations, *([Witness(self._holding)] if witness else []))
         if not loop.store.reuses_versions:
             loop.post(loop.call_later, FIRST_SWEEP_S, _sweep, self._holding)
 
     @property
     def promises(self) -> Promises:  # type: ignore[override]
+        self._monitor.refresh_if_stale()
         found = self.loop.promises or self._known
         return replace(
             found,
@@ -130,7 +139,7 @@ class StoreBackend(Backend):
 
     def ready(self, timeout_s: float) -> Call[bool]:
         def rule(task: Task[bool]) -> Rule[bool]:
-            yield from self.documents.read("root")
+            yield from self.documents.read(ROOT)
             return not (yield from self.grace.left())
 
         return self.task("connect", rule, timeout_s)
@@ -142,17 +151,12 @@ class StoreBackend(Backend):
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
         def rule(task: Task[Record | None]) -> Rule[Record | None]:
-            stored = RECORDS + key.decode()
-            return record_in(decode(stored, (yield from self.documents.read(stored))))
+            return record_in((yield from self.documents.get(RecordBody, RECORDS + key.decode())))
 
         return self.task(f"get {key.decode()!r}", rule, timeout_s)
 
     def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
-        hold = None if write.lease is None else hold_of(write.lease, self.held)
-        writing = RecordWrite(write.key.decode(), write.value, hold, write.expected_version, self.documents.new_id())
-        task = self.task(writing.about, lambda _: writing.run(self._rules), timeout_s)
-        task.ended = lambda _: writing.end()
-        return task
+        return self._holding.write(write, timeout_s)
 
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
         return self.task("list", lambda _: self._views.records(prefix.decode(), cursor), timeout_s)

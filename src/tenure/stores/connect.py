@@ -12,10 +12,11 @@ from tenure.core.errors import Indeterminate
 from tenure.core.promises import Promises
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
+from tenure.core.runtime.processes import can_meet, own_mark
 from tenure.stores.backend import StoreBackend
 from tenure.stores.lookup import Target
-from tenure.stores.rules.documents import Rule
-from tenure.stores.runner import Task
+from tenure.stores.rules.requests import Rule
+from tenure.stores.tasks import Task
 
 
 class Findings(NamedTuple):
@@ -69,8 +70,16 @@ def remove(target: Target, timeout_s: float) -> None:
             ) from None
 
 
+def _marked(target: Target) -> bool:
+    """Mark this process if others can be its witnesses. Every process that it starts from now on inherits the mark."""
+    if not (target.provider.between_processes and can_meet()):
+        return False
+    own_mark()
+    return True
+
+
 def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:
-    backend = StoreBackend(target, timeout_s, known)
+    backend = StoreBackend(target, timeout_s, known, witness=_marked(target))
     backend.end_when_forgotten()
     return backend
 
@@ -80,4 +89,5 @@ def connect(target: Target, timeout_s: float, wait: bool) -> Coordinator:
     check_threads()
     target.store().close()
     known = examine(target, timeout_s).promises if wait else None
+    _marked(target)
     return Coordinator(None, functools.partial(_open, target, timeout_s, known))

@@ -14,9 +14,10 @@ from tenure.core.runtime.call_loop import LoopListener
 from tenure.core.runtime.env import Timer
 from tenure.stores.holding import LOOK_S, POLL_MAX_S, Holding
 from tenure.stores.rules import candidates
-from tenure.stores.rules.documents import Json, Pause, Rule
+from tenure.stores.rules.candidates import Description
 from tenure.stores.rules.names import NAMES
-from tenure.stores.runner import Task
+from tenure.stores.rules.requests import Pause, Rule
+from tenure.stores.tasks import Task
 
 # How often a candidate looks while the name is free and others may claim it first.
 FREE_LOOK_S: Final = 0.1
@@ -26,7 +27,7 @@ OVERTAKEN_MAX: Final = 3
 
 @dataclass(slots=True)
 class _Registration:
-    candidate: Json
+    candidate: Description
     ttl_s: float
     users: int = 0
     timer: Timer | None = None
@@ -40,8 +41,8 @@ class Registrations(LoopListener):
         self._loop = holding.loop
         self.kept: dict[tuple[str, str], _Registration] = {}
 
-    def keep(self, name: str, candidate: Json, ttl_s: float, timeout_s: float) -> Task[Candidacy]:
-        key = (name, candidate["node"])
+    def keep(self, name: str, candidate: Description, ttl_s: float, timeout_s: float) -> Task[Candidacy]:
+        key = (name, candidate.node)
 
         def rule(task: Task[Candidacy]) -> Rule[Candidacy]:
             yield from candidates.register(self._holding.rules, name, candidate, ttl_s, "", False)
@@ -148,7 +149,7 @@ class StoreElection:
             self._claim.give_up()
 
     def _look(self, pause_s: float) -> Task[tuple[Candidates, float]]:
-        """After a pause, get the candidates, and the seconds for which the name is still held."""
+        """After a pause, get the candidates, and the seconds until the next poll if the name is held."""
         rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
 
         def rule(task: Task[tuple[Candidates, float]]) -> Rule[tuple[Candidates, float]]:
@@ -157,15 +158,11 @@ class StoreElection:
                 self._loop.listen()
                 yield Pause(max(0.0, after - self._loop.clock()))
             # Dropping a holder changes the counters, so the strategy must see what is written.
-            body = yield from rules.tidied(key)
-            if self._key in self._registrations.kept and all(
-                each["node"] != self._node for each in body.get("candidates", ())
-            ):
+            body = yield from rules.names.tidied(self._name)
+            if self._key in self._registrations.kept and candidates.find(body, self._node) is None:
                 yield from self._registrations.renewal(self._key)
-                body = yield from rules.tidied(key)
-            held_s = max(
-                (max(TIMEOUT_MIN_S, rules.documents.left(each)) for each in body.get("holders", ())), default=0.0
-            )
+                body = yield from rules.names.tidied(self._name)
+            held_s = max(TIMEOUT_MIN_S, self._holding.grants.next_poll_s(body)) if body.holders else 0.0
             return candidates.view(rules, self._name, body), held_s
 
         task = Task(self._loop, f"acquire {self._name!r}", rule, self._timeout_s, waits=True)

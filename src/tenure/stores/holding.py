@@ -8,30 +8,41 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Grants
+from tenure.core.backend import Grants, Write
 from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseState
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime.waiters import look_for_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
-from tenure.stores.rules.documents import Draft, Pause, Rule, decode, refused
-from tenure.stores.rules.leases import Claim, Hold, LeaseRules, Refusal
+from tenure.stores.rules.bodies import NameBody, decode
+from tenure.stores.rules.documents import ROOT, Draft, refused
+from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal
+from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import NAMES
-from tenure.stores.runner import StoreLoop, Task
+from tenure.stores.rules.records import RecordWrite
+from tenure.stores.rules.requests import Pause, Rule
+from tenure.stores.runner import StoreLoop
+from tenure.stores.tasks import Task
 
 logger = logging.getLogger(__name__)
 
 POLL_MIN_S: Final = 0.02
 # Half of the time that the first waiter has to answer.
 POLL_MAX_S: Final = 1.0
-# A waiter that the store wakes still looks this often: messages get lost, and the waiter before it may be dead.
+# A waiter that the store notifies still polls this often, because notifications get lost and the waiter before it may be dead.
 LOOK_S: Final = 2.0
-# A holder learns of a revocation within this time, if the store does not wake it.
-CONFIRM_EVERY_S: Final = 10.0
+# Nothing announces the end of a fenced transaction.
+FENCED_POLL_S: Final = 0.2
 # A process that holds a lease for longer listens for revocations.
 LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
+# A renewal waits behind another call for at most this part of its lease time.
+RENEWAL_PATIENCE: Final = 0.1
+_OBSTACLES: Final = {
+    "queue": "its first waiter has not answered yet",
+    "fenced": "a transaction that its last holder fenced is still open",
+}
 
 
 class DefaultTimeout(float):
@@ -44,6 +55,8 @@ class StoreLease(LeaseState):
     hold: Hold
     min_s: float
     renewing = False
+    # It is counted in ``Holding.unreleased``.
+    counted = True
 
 
 def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
@@ -52,14 +65,28 @@ def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
     return lease.hold
 
 
+def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
+    task.urgent, task.patience_s = True, min(task.patience_s, lease.granted_ms / 1000 * RENEWAL_PATIENCE)
+
+
 class Holding:
-    """The leases of one process."""
+    """The leases of one process.
+
+    Attributes:
+        client: the id by which a witness knows this process, or empty if it takes no part.
+        on_first_use: called before the first acquisition.
+        unreleased: how many acquisitions may have left a holder or a waiter in the store.
+    """
 
     def __init__(self, loop: StoreLoop, held: HeldLeases, rules: LeaseRules, timeout_s: float) -> None:
         self.loop = loop
         self.held = held
         self.rules = rules
+        self.grants = GrantRules(rules)
         self.timeout_s = timeout_s
+        self.client = ""
+        self.on_first_use: Callable[[], object] | None = None
+        self.unreleased = 0
         self._warned_of: str | None = None
         self._looking = False
         loop.changed = self._changed
@@ -75,68 +102,78 @@ class Holding:
     # Acquiring.
 
     def acquire(
-        self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft], Refusal | None] | None = None
+        self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
     ) -> Task[Grants]:
         """Get all names of ``spec``, or none."""
-        claims = [Claim(name.decode(), self.rules.documents.new_id(), spec, veto) for name in spec.names]
         wait_until = self.loop.clock() + spec.wait_ms / 1000
-        about = "acquire " + ", ".join(repr(claim.name) for claim in claims)
-        task: Task[Grants] = Task(
-            self.loop, about, functools.partial(self._acquire, claims, wait_until), timeout_s, waits=True
-        )
+        requests: list[Acquisition] = []
+
+        def rule(task: Task[Grants]) -> Rule[Grants]:
+            if self.on_first_use is not None:
+                self.on_first_use()
+                self.on_first_use = None
+            if not requests:
+                requests.extend(
+                    Acquisition(name.decode(), self.loop.new_id(), spec, self.client, veto) for name in spec.names
+                )
+            return self._acquire(requests, wait_until, task)
+
+        about = "acquire " + ", ".join(repr(name.decode()) for name in spec.names)
+        task = Task(self.loop, about, rule, timeout_s, waits=True)
         task.until += spec.wait_ms / 1000
-        task.ended, task.undo = functools.partial(self._acquired, claims), self._give_back
+        task.ended, task.undo = functools.partial(self._acquired, requests), self._give_back
         return task
 
-    def _acquire(self, claims: list[Claim], wait_until: float, task: Task[Grants]) -> Rule[Grants]:
-        """Wait for one name with empty hands, then take the others in order. If one is taken, give all back and wait for that one."""
-        ordered = sorted(claims, key=lambda claim: claim.name)
+    def _acquire(self, requests: list[Acquisition], wait_until: float, task: Task[Grants]) -> Rule[Grants]:
+        """Wait for one name while holding none, then take the others in order. If one is taken, give all back and wait for that one."""
+        ordered = sorted(requests, key=lambda request: request.name)
         awaited = ordered[0]
         while True:
-            for claim in ordered:
-                if claim is not awaited and (claim.tokens or claim.queued):
-                    yield from self.rules.withdraw(claim)
+            for request in ordered:
+                if request is not awaited and (request.tokens or request.queued):
+                    yield from self.grants.withdraw(request)
             holds: dict[str, Hold] = {}
-            for claim in (awaited, *(each for each in ordered if each is not awaited)):
-                hold = yield from self._wait(task, claim, 0.0 if holds else wait_until)
+            for request in (awaited, *(each for each in ordered if each is not awaited)):
+                hold = yield from self._wait(task, request, 0.0 if holds else wait_until)
                 if hold is None:
-                    awaited = claim
+                    awaited = request
                     break
-                holds[claim.name] = hold
+                holds[request.name] = hold
             else:
                 if self.loop.clock() < min(hold.deadline for hold in holds.values()):
-                    return [self._lease(claim.spec, holds[claim.name]) for claim in claims]
+                    return [self._lease(request.spec, holds[request.name]) for request in requests]
                 continue
-            for claim in ordered:
-                if claim.name in holds:
-                    yield from self.rules.withdraw(claim)
+            for request in ordered:
+                if request.tokens or request.queued:
+                    yield from self.grants.withdraw(request)
             if self.loop.clock() >= wait_until:
                 return None
             yield Pause(self.loop.random.uniform(0.0, POLL_MIN_S))
 
-    def _wait(self, task: Task[Grants], claim: Claim, wait_until: float) -> Rule[Hold | None]:
-        loop, poll_s, turn = self.loop, POLL_MIN_S, ""
-        task.listen(NAMES + claim.name, claim.id)
+    def _wait(self, task: Task[Grants], request: Acquisition, wait_until: float) -> Rule[Hold | None]:
+        loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
+        task.listen(NAMES + request.name, request.id)
         while True:
             waits = loop.clock() < wait_until
-            got = yield from self.rules.attempt(claim, waits)
+            got = yield from self.grants.attempt(request, waits)
             if isinstance(got, Hold):
                 return got
             if got.why == "again":
                 continue
             if got.why == "grace":
-                yield from self.sit_out(task, f"acquire {claim.name!r}", got.seconds)
+                yield from self.sit_out(task, about, got.seconds)
                 continue
+            if got.why == "fenced":
+                poll_s = min(poll_s, FENCED_POLL_S)
             if waits:
                 loop.listen()
-                pause_s = min(LOOK_S if loop.listening else poll_s, wait_until - loop.clock())
-            elif got.why == "line" and turn in ("", got.turn):
-                # The name is free. A dead waiter must not make a caller skip its work, so see whether the first one answers.
+                notified = loop.listening and got.why != "fenced"
+                pause_s = min(LOOK_S if notified else poll_s, wait_until - loop.clock())
+            elif (got.why == "queue" and turn in ("", got.turn)) or (got.why == "fenced" and not request.spec.wait_ms):
+                # The name is free. A dead waiter or a transaction that is about to end must not make the caller skip its work.
                 turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise refused(
-                        f"acquire {claim.name!r}: it is free, but its first waiter has not answered yet", "try again"
-                    )
+                    raise refused(f"{about}: it is free, but {_OBSTACLES[got.why]}", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
@@ -144,7 +181,7 @@ class Holding:
 
     def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
-        loop, epoch = self.loop, self.rules.grace.noted
+        loop, epoch = self.loop, self.rules.grace.root.epoch
         hint = (
             "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
         )
@@ -163,8 +200,8 @@ class Holding:
             self.held,
             hold.name.encode(),
             b"",
-            entry["token"],
-            entry["slot"],
+            entry.token,
+            entry.slot,
             spec.node_id,
             spec.lease_ms,
             spec.auto_extend,
@@ -172,14 +209,11 @@ class Holding:
         lease.hold, lease.min_s, lease.free_early = hold, spec.min_ms / 1000, spec.free_early
         lease.granted_ms = round(min(spec.lease_ms, trust_s * 1000))
         lease.renew = functools.partial(self._renew_soon, lease)
-        lease.renew_every_s = min(
-            CONFIRM_EVERY_S, (lease.granted_ms / 1000 if spec.auto_extend else trust_s) * RENEW_AT
-        )
+        lease.renew_every_s = self.rules.renew_every_s(spec, hold.epoch)
+        self.unreleased += 1
         self._prolong(lease)
-        before = hold.previous if spec.wait_ms else None
-        self.held.add(
-            lease, None, f" after={before['reason'] or before['kind']} previous={before['node']}" if before else ""
-        )
+        before = hold.previous
+        self.held.add(lease, None, f" after={before.reason or before.kind} previous={before.node}" if before else "")
         if not self._looking:
             self._looking = True
             self.loop.call_later(LISTEN_AFTER_S, self._look)
@@ -191,14 +225,16 @@ class Holding:
         if self.held.leases:
             self.loop.listen()
 
-    def _acquired(self, claims: list[Claim], error: BaseException | None) -> None:
-        for claim in claims if error is not None else ():
-            if claim.tokens or claim.queued:
-                until = self.loop.clock() + claim.spec.lease_ms / 1000
-                self.spawn(f"withdraw from {claim.name!r}", functools.partial(self._withdraw, claim), until)
+    def _acquired(self, requests: list[Acquisition], error: BaseException | None) -> None:
+        for request in requests if error is not None else ():
+            if request.tokens or request.queued:
+                self.unreleased += 1
+                until = self.loop.clock() + request.spec.lease_ms / 1000
+                self.spawn(f"withdraw from {request.name!r}", functools.partial(self._withdraw, request), until)
 
-    def _withdraw(self, claim: Claim, task: Task[None]) -> Rule[None]:
-        return self.rules.withdraw(claim)
+    def _withdraw(self, request: Acquisition, task: Task[None]) -> Rule[None]:
+        yield from self.grants.withdraw(request)
+        self.unreleased -= 1
 
     def _give_back(self, leases: Grants) -> None:
         for lease in leases or ():
@@ -225,11 +261,6 @@ class Holding:
             self.held.lose(lease, reason)
             return False
         self._prolong(lease)
-        grace = self.rules.grace
-        if lease.hold.epoch != grace.noted:
-            # The sooner the root has the new epoch, the sooner its grace period is over.
-            grace.noted = lease.hold.epoch
-            self.spawn("note the epoch", lambda _: grace.left())
         return True
 
     def _renew(self, lease: StoreLease, seconds: float, by_hand: bool) -> Rule[bool]:
@@ -250,7 +281,8 @@ class Holding:
             task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
             task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
             task.wanted, task.ended = lambda: lease.key in self.held.leases, ended
-            task.background = task.urgent = True
+            task.background = True
+            _make_urgent(task, lease)
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Task[ExtendOutcome]:
         assert isinstance(lease, StoreLease)
@@ -262,13 +294,14 @@ class Holding:
             return Extended(lease.remaining())
 
         task = Task(self.loop, f"extend {lease.shown!r}", rule, self.timeout_s)
-        task.instead, task.urgent = Unknown(), True
+        task.instead = Unknown()
+        _make_urgent(task, lease)
         return task
 
     def _look_at(self, lease: StoreLease) -> Rule[LossReason | None]:
         key = NAMES + lease.shown
         seen = yield from self.rules.documents.read(key)
-        return (yield from self.rules.verify(lease.hold, decode(key, seen), seen.epoch))
+        return (yield from self.rules.verify(lease.hold, decode(NameBody, key, seen.value), seen.epoch))
 
     def _verify(self, lease: StoreLease, task: Task[None]) -> Rule[None]:
         if not lease.over():
@@ -281,6 +314,9 @@ class Holding:
         return Task(self.loop, f"verify {lease.shown!r}", functools.partial(self._verify, lease), self.timeout_s)
 
     def _changed(self, key: str) -> None:
+        if not key and not self.held.leases:
+            # The listener has lost or regained its connection, so the store may have restarted.
+            self.spawn("check the epoch", lambda _: self.rules.documents.read(ROOT)).background = True
         for lease in list(self.held.leases.values()):
             if key in ("", NAMES + lease.shown):
                 task = self.verify(lease)
@@ -293,12 +329,31 @@ class Holding:
 
         def rule(task: Task[bool]) -> Rule[bool]:
             self.held.remove(lease)
-            return self.rules.release(lease.hold, outcome, lease.min_s)
+            lasted = yield from self.rules.release(lease.hold, outcome, lease.min_s)
+            self.unreleased -= lease.counted
+            lease.counted = False
+            return lasted
 
         def ended(error: BaseException | None) -> None:
             if getattr(error, "retryable", False) and self.loop.clock() < lease.hold.end:
                 self.spawn(about, rule, lease.hold.end)
 
         task = Task(self.loop, about, rule, self.timeout_s)
+        task.ended = ended
+        return task
+
+    # Records.
+
+    def write(self, write: Write, timeout_s: float) -> Task[Any]:
+        hold = None if write.lease is None else hold_of(write.lease, self.held)
+        writing = RecordWrite(write.key.decode(), write.value, hold, write.expected_version, self.loop.new_id())
+
+        def ended(error: BaseException | None) -> None:
+            if not writing.end() and hold is not None and not self.loop.stopped:
+                cleanup = self.spawn(f"settle {writing.about}", lambda _: writing.invalidate(self.rules), float("inf"))
+                cleanup.background = True
+                cleanup.wanted = lambda: self.rules.may_write(hold)
+
+        task: Task[Any] = Task(self.loop, writing.about, lambda _: writing.run(self.rules), timeout_s)
         task.ended = ended
         return task

@@ -1,12 +1,13 @@
-"""Runs rules against a store. The rules run on the I/O thread, and the store's blocking calls on a few threads of their own."""
+"""One process's connection to a store. Rules run on the I/O thread, and the store's blocking calls on a few threads of their own."""
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import logging
 import threading
-from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Protocol, cast
 
 from tenure.core.errors import (
     AuthenticationError,
@@ -15,294 +16,67 @@ from tenure.core.errors import (
     ProtocolError,
     Unavailable,
     UsageError,
-    closing_error,
 )
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import Timer, Timers
+from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
-from tenure.core.runtime.waiters import Awaited, TaskWaiter
 from tenure.stores.lookup import Target
-from tenure.stores.rules.documents import Pause, Request, Rule, Scan, Turn
+from tenure.stores.rules.documents import refused
 from tenure.stores.rules.names import EVERYBODY
+from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, Scan, StoreRequest
+from tenure.stores.sender import Job, Sender
 from tenure.stores.store import Read, Swap
 
 logger = logging.getLogger(__name__)
 
-THREADS: Final = 4
-RETRY_MIN_S: Final = 0.02
 RETRY_MAX_S: Final = 1.0
-# The provider's own timeout should come first, since its error says more.
-LATE_S: Final = 0.05
-_NO_ANSWER: Final = "no answer in time"
+CLOSE_S: Final = 0.05
+# A call that fails this close to its caller's deadline says nothing about the store, unless it had been in flight for long.
+CUT_SHORT_S: Final = 0.005
+HUNG_S: Final = 1.0
+# One for ordinary calls, one for renewals, and one to listen on. With fewer, waiters poll.
+CONNECTIONS_TO_LISTEN: Final = 3
+NO_ANSWER: Final = "no answer in time"
 
-T = TypeVar("T")
 
+class RunningTask(Protocol):
+    background: bool
 
-class Task(Awaited, Generic[T]):
-    """A call that runs a rule, and starts it again after each request without an answer.
-
-    Args:
-        about: the verb and its name, for errors.
-        rule: makes the rule. It gets this task.
-        timeout_s: for the whole call, and for each request.
-        waits: the call may wait for long, so it ends when the coordinator closes.
-
-    Attributes:
-        until: when the call fails. Its rule may move this.
-        unsure: a swap got no answer.
-        wanted: whether to start the rule again.
-        ended: called once when the rule runs no more, with the error if there is one, before the caller gets it.
-        undo: takes back a value that the caller has not got.
-        instead: the value for a caller whose call got no answer. None: it gets the error.
-        background: closing does not wait for it.
-        urgent: it goes before the calls that wait for a turn or a connection.
-        ends_quietly: a caller that gives up gets None.
-        retry_max_s: the longest pause before the rule starts again.
-    """
-
-    def __init__(
-        self, loop: StoreLoop, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float, *, waits: bool = False
-    ) -> None:
-        self._loop = loop
-        self._about = about
-        self._make = rule
-        self._waits = waits
-        self.timeout_s = timeout_s
-        self.until = loop.clock() + timeout_s
-        self.unsure = False
-        self.wanted: Callable[[], bool] | None = None
-        self.ended: Callable[[BaseException | None], object] | None = None
-        self.undo: Callable[[T], object] | None = None
-        self.instead: T | None = None
-        self.background = self.urgent = self.ends_quietly = False
-        self.retry_max_s = RETRY_MAX_S
-        self._rule: Rule[T] | None = None
-        self._request: Request | None = None
-        self._timer: Timer | None = None
-        self._retry_s = RETRY_MIN_S
-        self._turn = ""
-        self._listens: tuple[str, str] | None = None
-        self._woken = self._over = self._given_up = False
-        self._value: T | None = None
-
-    # As a ``Call``.
-
-    def begin(self) -> None:
-        loop = self._loop
-        if loop.stopped or (self._waits and loop.closing):
-            self.on_stopped()
-        elif not self._over:
-            loop.tasks[self] = None
-            if self._waits:
-                loop.open_calls[self] = None
-            self._start()
-
-    def give_up(self) -> None:
-        if self.ends_quietly:
-            self.finish(None)
-        self.waiter = None
-        self.close()
-        value, self._value = self._value, None
-        if value is not None and self.undo is not None:
-            self.undo(value)
-
-    def close(self) -> None:
-        """End the call. A swap that is under way is awaited first, so that what follows can take it back."""
-        self._given_up = True
-        if not isinstance(self._request, Swap):
-            self._end(None, closing_error(self._about, applied_unknown=self.unsure))
-
-    def on_stopped(self) -> None:
-        self.finish(None, closing_error(self._about, applied_unknown=self.unsure or isinstance(self._request, Swap)))
-
-    # For its rule and its loop.
-
-    def listen(self, key: str, waiter: str) -> None:
-        """From now on, a write of ``key`` that wakes ``waiter`` ends this task's pause, or its next one."""
-        self._stop_listening()
-        self._listens = (key, waiter)
-        self._loop.waiting.setdefault(key, {})[waiter] = self
-
-    def wake(self) -> None:
-        self._woken = True
-        if isinstance(self._request, Pause) and self._rule is not None:
-            self.answered(self._request, None)
-
-    def answered(self, request: Request, answer: Any) -> None:
-        if request is not self._request:
-            return
-        self._clear()
-        if isinstance(request, Pause):
-            self._woken = False
-        elif not isinstance(request, Turn):
-            self._retry_s = RETRY_MIN_S
-        if self._given_up:
-            self.close()
-        elif self._rule is None:
-            self._start()
-        else:
-            self._advance(answer)
-
-    def failed(self, request: Request, error: CoordinationError) -> None:
-        if request is not self._request:
-            return
-        self._clear()
-        self._drop_rule()
-        loop = self._loop
-        self.unsure |= isinstance(request, Swap) and error.applied == "unknown"
-        if not error.retryable:
-            self._end(None, error)
-        elif self._given_up or (self.wanted is not None and not self.wanted()):
-            self.close()
-        elif loop.clock() + self._retry_s >= self.until:
-            self._time_out(loop.error() or error.detail)
-        else:
-            pause_s, self._retry_s = (
-                self._retry_s * loop.random.uniform(0.5, 1.0),
-                min(self.retry_max_s, self._retry_s * 2),
-            )
-            pause = self._request = Pause(pause_s)
-            self._timer = loop.call_later(pause_s, self.answered, pause, None)
-
-    def take_turn(self) -> None:
-        if isinstance(self._request, Turn) and self._loop.turns[self._request.key][0] is self:
-            self.answered(self._request, None)
-
-    # Inside.
-
-    def _start(self) -> None:
-        self._rule = self._make(self)
-        self._advance(None)
-
-    def _advance(self, answer: Any) -> None:
-        assert self._rule is not None
-        while True:
-            try:
-                request = self._rule.send(answer)
-            except StopIteration as end:
-                self._end(end.value, None)
-                return
-            except Exception as error:
-                self._end(None, error)
-                return
-            answer = None
-            if self._submit(request):
-                return
-
-    def _submit(self, request: Request) -> bool:
-        """Returns False if the rule can go on at once."""
-        loop = self._loop
-        if isinstance(request, (Pause, Scan)) or request.key != self._turn:
-            self._leave_turn()
-        if isinstance(request, Pause):
-            if self._woken:
-                self._woken = False
-                return False
-            self._request, self._timer = request, loop.call_later(request.seconds, self.answered, request, None)
-            return True
-        left_s = min(self.timeout_s, self.until - loop.clock())
-        if left_s <= 0:
-            self._time_out(loop.error() or "it is too slow, or too many callers change this name")
-            return True
-        if isinstance(request, Turn):
-            if not self._turn:
-                self._turn = request.key
-                line = loop.turns.setdefault(request.key, deque())
-                line.insert(1 if self.urgent else len(line), self)
-            if loop.turns[request.key][0] is self:
-                return False
-        else:
-            loop.send(self, request, left_s)
-        self._request, self._timer = (
-            request,
-            loop.call_later(left_s + LATE_S, self.failed, request, Indeterminate(_NO_ANSWER)),
-        )
-        return True
-
-    def _time_out(self, reason: str) -> None:
-        detail = f"{self._about}: {self._loop.target.shown}: {reason}"
-        if self.instead is not None:
-            self._end(self.instead, None)
-        elif self.unsure:
-            self._end(None, Indeterminate(detail, "it may have happened; check that the store runs and can be reached"))
-        else:
-            self._end(None, Unavailable(detail, "it did not happen; check that the store runs and can be reached"))
-
-    def _clear(self) -> None:
-        self._request = None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _leave_turn(self) -> None:
-        key, self._turn = self._turn, ""
-        if key:
-            line = self._loop.turns[key]
-            line.remove(self)
-            if line:
-                self._loop.post(line[0].take_turn)
-            else:
-                del self._loop.turns[key]
-
-    def _stop_listening(self) -> None:
-        if self._listens is not None:
-            (key, waiter), self._listens = self._listens, None
-            del self._loop.waiting[key][waiter]
-            if not self._loop.waiting[key]:
-                del self._loop.waiting[key]
-
-    def _drop_rule(self) -> None:
-        self._rule = None
-        self._leave_turn()
-
-    def _gone(self) -> None:
-        self._loop.post(self.give_up)
-
-    def _end(self, value: T | None, error: BaseException | None) -> None:
-        if self._over:
-            return
-        self._over = True
-        self._clear()
-        self._drop_rule()
-        self._stop_listening()
-        self._loop.tasks.pop(self, None)
-        self._loop.open_calls.pop(self, None)
-        if self.ended is not None:
-            self.ended(error)
-        if error is not None and self.waiter is None and not isinstance(error, CoordinationError):
-            logger.error("client.broke in=%s", self._about, exc_info=error)
-        if self.undo is not None:
-            self._value = value
-            if isinstance(self.waiter, TaskWaiter):
-                self.waiter.gone = self._gone
-        if not self.finish(value, error):
-            self.give_up()
+    def close(self) -> None: ...
+    def on_stopped(self) -> None: ...
 
 
 class StoreLoop(CallLoop):
     """The tasks of one process, and its connections to the store.
 
+    Args:
+        accepted: the store has accepted this URL before, so if it refuses the account now, that may well be temporary.
+
     Attributes:
-        promises: what the store said when it was opened. None before that.
-        turns: by key, the task that changes it, and those that wait for that.
-        waiting: by key and waiter, the tasks that a write can wake.
-        listening: whether the store wakes this process now.
-        changed: called with a key whose holders should look at it, or with an empty one for all.
+        promises: what the store last said about itself. None until it is open.
+        lines: by key, the ``Line`` of the tasks that wait for it.
+        waiting: by key and waiter, what to call when a write wakes that waiter.
+        listening: whether the store notifies this process at the moment.
+        changed: called with a key whose holders should check their leases, or with an empty key for all.
+        active: called whenever the store has answered.
     """
 
-    def __init__(self, env: Timers, target: Target) -> None:
+    def __init__(self, env: Timers, target: Target, accepted: bool = False) -> None:
         super().__init__(env)
         self.target = target
         self.store = target.store()
+        self.sender = Sender(self, self.carry, self._trim, self.store.batches)
         self.promises: Promises | None = None
-        self.tasks: dict[Task[Any], None] = {}
-        self.turns: dict[str, deque[Task[Any]]] = {}
-        self.waiting: dict[str, dict[str, Task[Any]]] = {}
+        self.tasks: dict[RunningTask, None] = {}
+        self.lines: dict[str, Any] = {}
+        self.waiting: dict[str, dict[str, Callable[[], object]]] = {}
         self.listening = False
         self.changed: Callable[[str], object] = lambda key: None
-        self._threads = ThreadPool("tenure-store", THREADS)
-        self._opening = threading.Lock()
+        self.active: Callable[[], object] = lambda: None
+        self._answered_at = self._failed_at = float("-inf")
+        self._accepted = accepted
+        self._threads = ThreadPool("tenure-store", target.max_connections)
         self._closed = threading.Event()
         self._listener: threading.Thread | None = None
         self._error = ""
@@ -312,8 +86,15 @@ class StoreLoop(CallLoop):
     def live(self) -> int:
         return sum(not task.background for task in self.tasks)
 
+    def new_id(self) -> str:
+        return f"{self.random.getrandbits(64):016x}"
+
     def error(self) -> str:
         return self._error
+
+    def serving_since(self, moment: float) -> bool:
+        """Whether the store has answered since then, and no call has failed."""
+        return self._failed_at < moment <= self._answered_at
 
     def stop(self) -> None:
         super().stop()
@@ -322,64 +103,80 @@ class StoreLoop(CallLoop):
             task.close()
         self._closed.set()
         self.store.close()
-        self._threads.close(LATE_S)
+        self._threads.close(CLOSE_S)
 
-    def send(self, task: Task[Any], request: Read | Swap | Scan, timeout_s: float) -> None:
-        until = self.clock() + timeout_s
-
-        def ask() -> None:
-            try:
-                answer = self._ask(request, until)
-            except Exception as error:
-                self.post(self._failed, task, request, self._explained(error))
-            else:
-                self.post(self._answered, task, request, answer)
-
-        try:
-            self._threads.submit(ask, first=task.urgent)
-        except RuntimeError as error:
-            self.post(task.failed, request, Unavailable(str(error)))
+    def promised(self, promises: Promises) -> None:
+        """Take note of what the store says about itself, when it opens and whenever that is refreshed."""
+        limit = self.target.max_connections
+        if promises.wakes == "push" and limit < CONNECTIONS_TO_LISTEN:
+            promises = dataclasses.replace(promises, wakes="poll")
+        self.sender.limit = limit - (promises.wakes == "push" or self._listener is not None)
+        self.promises = promises
 
     def listen(self) -> None:
-        """Let the store wake this process from now on, if it can. That takes one more connection."""
+        """Let the store notify this process from now on, if it can. That takes one more connection."""
         if self._listener is None and self.promises is not None and self.promises.wakes == "push" and not self.closing:
             self._listener = threading.Thread(target=self._listen, name="tenure-store-listener", daemon=True)
             self._listener.start()
 
-    def _answered(self, task: Task[Any], request: Request, answer: Any) -> None:
-        if self._failures > 1:
-            logger.info("store.reachable store=%s", self.target.shown)
-        self._error, self._failures = "", 0
-        task.answered(request, answer)
-        if (
-            isinstance(request, Swap)
-            and answer[0]
-            and request.new is not None
-            and request.new.wake
-            and not self.listening
-        ):
-            self._woken(request.key, request.new.wake)
+    def carry(self, jobs: list[Job]) -> None:
+        """Make one call to the store. The simulation replaces this."""
+        try:
+            self._threads.submit(lambda: self.post(self.finished, jobs, self._answers(jobs)))
+        except RuntimeError as error:
+            self.post(self.finished, jobs, [Unavailable(str(error))] * len(jobs))
 
-    def _failed(self, task: Task[Any], request: Request, error: CoordinationError) -> None:
-        if not self._error or error.detail != _NO_ANSWER:
-            self._error = error.detail
+    def finished(self, jobs: list[Job], answers: list[Any]) -> None:
+        wakes = []
+        outage: CoordinationError | None = None
+        for job, answer in zip(jobs, answers, strict=True):
+            request = job.request
+            if isinstance(answer, CoordinationError):
+                outage = outage if answer.answered else answer
+                if isinstance(request, EndTransactions) and answer.answered:
+                    logger.warning("store.transaction_not_ended key=%s error=%s", request.key, answer)
+            elif isinstance(request, Swap) and answer[0] and request.new and request.new.wake and not self.listening:
+                wakes.append((request.key, request.new.wake))
+        now = self.clock()
+        if outage is None:
+            self._answered_at = now
+        elif now < max(job.until for job in jobs) - CUT_SHORT_S or now - jobs[0].sent_at > HUNG_S:
+            self._failed_at = now
+        self._report(outage)
+        self.sender.finished(jobs, answers)
+        for key, waiter in wakes:
+            self._woken(key, waiter)
+        if outage is None:
+            self.active()
+
+    def _report(self, outage: CoordinationError | None) -> None:
+        if outage is None:
+            if self._failures > 1:
+                logger.info("store.reachable store=%s", self.target.shown)
+            self._error, self._failures = "", 0
+            return
+        if not self._error or outage.detail != NO_ANSWER:
+            self._error = outage.detail
         self._failures += 1
         # One failure is usual for a connection that was idle.
         if self._failures == 2 and not self.stopped:
-            logger.warning("store.unreachable store=%s error=%s", self.target.shown, error.detail)
-        task.failed(request, error)
+            logger.warning("store.unreachable store=%s error=%s", self.target.shown, outage.detail)
+
+    def _trim(self) -> None:
+        with contextlib.suppress(RuntimeError):
+            self._threads.submit(self.store.trim)
 
     def _woken(self, key: str, waiter: str) -> None:
         if self.stopped:
             return
         everybody = waiter in ("", EVERYBODY)
         for waiting in [self.waiting.get(key, {})] if key else list(self.waiting.values()):
-            for task in [task for each, task in waiting.items() if everybody or each == waiter]:
-                task.wake()
+            for wake in [wake for each, wake in waiting.items() if everybody or each == waiter]:
+                wake()
         if everybody:
             self.changed(key)
 
-    def _heard(self, key: str, waiter: str) -> None:
+    def heard(self, key: str, waiter: str) -> None:
         self.listening = True
         self._woken(key, waiter)
 
@@ -393,31 +190,53 @@ class StoreLoop(CallLoop):
     def _left_s(self, until: float) -> float:
         left_s = until - self.clock()
         if left_s <= 0 or self._closed.is_set():
-            raise Unavailable(_NO_ANSWER)
+            raise Unavailable(NO_ANSWER)
         return left_s
 
-    def _ask(self, request: Read | Swap | Scan, until: float) -> object:
-        if self.promises is None:
-            with self._opening:
-                if self.promises is None:
-                    self.promises = self.store.open(self._left_s(until))
+    def _answers(self, jobs: list[Job]) -> list[Any]:
+        until, requests = max([job.until for job in jobs]), [job.request for job in jobs]
+        answers: list[Any]
+        try:
+            if self.promises is None:
+                # The sender allows one call at a time until this has succeeded.
+                self.promised(self.store.open(self._left_s(until)))
+            if self.store.batches and isinstance(requests[0], (Read, Swap)):
+                answers = self.store.many(cast("list[Read | Swap]", requests), self._left_s(until))
+            else:
+                answers = [self._ask(requests[0], self._left_s(until))]
+            self._accepted = True
+        except Exception as error:
+            answers = [error] * len(jobs)
+        return [self._explained(each) if isinstance(each, Exception) else each for each in answers]
+
+    def _ask(self, request: StoreRequest, timeout_s: float) -> object:
         if isinstance(request, Read):
-            return self.store.read(*request, self._left_s(until))
+            return self.store.read(*request, timeout_s)
         if isinstance(request, Swap):
-            return self.store.swap(*request, self._left_s(until))
-        return self.store.scan(*request, self._left_s(until))
+            return self.store.swap(*request, timeout_s)
+        if isinstance(request, Scan):
+            return self.store.scan(*request, timeout_s)
+        if isinstance(request, EndTransactions):
+            self.store.end_transactions(*request, timeout_s)
+            return None
+        if isinstance(request, DescribeEpoch):
+            return self.store.describe_epoch(timeout_s)
+        return self.store.refresh(timeout_s)
 
     def _explained(self, error: Exception) -> CoordinationError:
         """A new error without the provider's traceback or cause, which may hold the password."""
         redact = self.target.redact
-        if isinstance(error, (UsageError, AuthenticationError, ProtocolError)):
+        refusal = isinstance(error, (UsageError, AuthenticationError))
+        if isinstance(error, (UsageError, AuthenticationError, ProtocolError)) and not (refusal and self._accepted):
             return type(error)(f"{self.target.shown}: {redact(error.detail)}", redact(error.hint))
+        if isinstance(error, Unavailable) and error.answered:
+            return refused(redact(error.detail), redact(error.hint))
         text = " ".join(redact(str(error) or type(error).__name__).split())
-        return Unavailable(text) if isinstance(error, Unavailable) else Indeterminate(text)
+        return Unavailable(text) if refusal or isinstance(error, Unavailable) else Indeterminate(text)
 
     def _listen(self) -> None:
         def woken(key: str, waiter: str) -> None:
-            self.post(self._heard, key, waiter)
+            self.post(self.heard, key, waiter)
 
         while not self._closed.is_set():
             try:

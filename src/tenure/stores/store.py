@@ -116,6 +116,7 @@ class Store(ABC):
     Attributes:
         clock_step: by how many seconds ``Seen.now`` may be rounded down. It is 1.0 for the ``Date`` header of HTTP.
         reuses_versions: a deleted key starts its versions again. Then tenure never deletes a key.
+        between_processes: False if the documents live inside one process.
         batches: the store implements ``many``.
         fences_transactions: the store honours ``Document.fences`` and implements ``end_transactions``.
         max_connections: the user's limit, which tenure sets before ``open``. tenure never has more calls in progress than this,
@@ -124,6 +125,7 @@ class Store(ABC):
 
     clock_step: float = 0.0
     reuses_versions: bool = False
+    between_processes: bool = True
     batches: bool = False
     fences_transactions: bool = False
     max_connections: int = MAX_CONNECTIONS

@@ -12,12 +12,14 @@ from typing import Any, Final
 from tenure.core.arguments import read_metadata
 from tenure.core.errors import ProtocolError
 from tenure.core.values import LeaderGroupState, LeaderInfo, LeaseEvent, LeaseInfo, LeasePeriod, Record, WatchGap
-from tenure.stores.rules.documents import Json, Pause, Rule, decode
-from tenure.stores.rules.leases import RECORDS, LeaseRules
-from tenure.stores.rules.names import NAMES
+from tenure.stores.rules.bodies import B, NameBody, RecordBody, decode
+from tenure.stores.rules.documents import ROOT
+from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.names import NAMES, RECORDS, events
 from tenure.stores.rules.records import record_in
+from tenure.stores.rules.requests import Pause, Rule
 from tenure.stores.rules.sweep import IDLE_S
-from tenure.stores.runner import Task
+from tenure.stores.tasks import Task
 
 logger = logging.getLogger(__name__)
 
@@ -44,60 +46,61 @@ class Views:
         self._documents = rules.documents
         self._damaged: set[str] = set()
 
-    def body(self, name: str) -> Rule[Json]:
+    def body(self, name: str) -> Rule[NameBody]:
         """A name's document, without what is over."""
-        body = decode(NAMES + name, (yield from self._documents.read(NAMES + name)))
+        body = yield from self._documents.get(NameBody, NAMES + name)
         self._rules.names.tidy(body)
         return body
 
-    def page(self, kind: str, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Json], object | None]]:
-        """Some documents by name or key. One that cannot be read is logged once, and left out."""
-        found, cursor = yield from self._documents.scan(kind + prefix, cursor)
+    def _page(self, kind: type[B], prefix: str, cursor: object | None) -> Rule[tuple[dict[str, B], object | None]]:
+        """Some documents by name or key. One that cannot be read is logged once, and skipped."""
+        folder = NAMES if kind is NameBody else RECORDS
+        found, cursor = yield from self._documents.scan(folder + prefix, cursor)
         bodies = {}
         for key, seen in found.items():
             try:
-                bodies[key.removeprefix(kind)] = decode(key, seen)
+                bodies[key.removeprefix(folder)] = decode(kind, key, seen.value)
             except ProtocolError as error:
                 if key not in self._damaged:
                     self._damaged.add(key)
                     logger.warning("store.unreadable error=%s", error)
         return bodies, cursor
 
-    def _all(self, task: Task[Any], kind: str, prefix: str) -> Rule[dict[str, Json]]:
-        bodies, cursor = yield from self.page(kind, prefix, None)
+    def _all(self, task: Task[Any], kind: type[B], prefix: str) -> Rule[dict[str, B]]:
+        bodies, cursor = yield from self._page(kind, prefix, None)
         while cursor is not None:
             task.until = max(task.until, self._documents.clock() + task.timeout_s)
-            more, cursor = yield from self.page(kind, prefix, cursor)
+            more, cursor = yield from self._page(kind, prefix, cursor)
             bodies.update(more)
         return bodies
 
-    def _infos(self, name: str, body: Json) -> list[LeaseInfo]:
-        documents, line = self._documents, body.get("line", ())
-        now, waiting = documents.time_in(body), tuple(each["node"] for each in line[:WAITING_LISTED])
+    def _infos(self, name: str, body: NameBody) -> list[LeaseInfo]:
+        documents = self._documents
+        now, waiting = documents.time_in(body), tuple(each.node for each in body.waiters[:WAITING_LISTED])
         return [
             LeaseInfo(
-                name, each["slot"], each["token"], each["node"], max(0.0, min(documents.left(each), each["store"] - now)),
-                now - each["since"], each["lease"], each["most"], 0, "revoked" in each, read_metadata(each["meta"].encode()),
-                len(line), waiting,
+                name, each.slot, each.token, each.node, max(0.0, min(documents.left(each.stamp), each.stamp.store - now)),
+                now - each.since, each.lease_time, each.max_leaders, 0, each.revoked, read_metadata(each.metadata.encode()),
+                len(body.waiters), waiting,
             )
-            for each in sorted(body.get("holders", ()), key=lambda each: each["slot"])
-            if "ended" not in each
+            for each in sorted(body.holders, key=lambda each: each.slot)
+            if not each.ended
         ]  # fmt: skip
 
     def state(self, name: str) -> Rule[LeaderGroupState]:
         body = yield from self.body(name)
-        wall, holders = self._documents.wall(), body.get("holders", ())
+        wall = self._documents.wall()
         leaders = tuple(
             LeaderInfo(each.node_id, each.token, each.slot, _utc(wall - each.age), each.expires_in)
             for each in self._infos(name, body)
         )
-        most = min((each["most"] for each in holders), default=None)
-        waiting = tuple(each["node"] for each in body.get("line", ()))
-        free = None if most is None else max(0, most - len(holders))
+        most = min((each.max_leaders for each in body.holders), default=None)
+        waiting = tuple(each.node for each in body.waiters)
+        free = None if most is None else max(0, most - len(body.holders))
         return LeaderGroupState(name, name, most, len(leaders), free, leaders, len(waiting), waiting)
 
     def leases(self, prefix: str, task: Task[Any]) -> Rule[tuple[list[LeaseInfo], None]]:
-        bodies = yield from self._all(task, NAMES, prefix)
+        bodies = yield from self._all(task, NameBody, prefix)
         for body in bodies.values():
             self._rules.names.tidy(body)
         return [info for name in sorted(bodies) for info in self._infos(name, bodies[name])], None
@@ -105,7 +108,7 @@ class Views:
     def records(self, prefix: str, cursor: Any) -> Rule[tuple[list[tuple[str, Record]], Any]]:
         """The cursor also has the keys that were listed, since a scan may bring one twice."""
         after, listed = cursor or (None, set[str]())
-        bodies, after = yield from self.page(RECORDS, prefix, after)
+        bodies, after = yield from self._page(RecordBody, prefix, after)
         found = [(key, record) for key, body in bodies.items() if key not in listed and (record := record_in(body))]
         listed.update(key for key, _ in found)
         return found, None if after is None else (after, listed)
@@ -114,21 +117,21 @@ class Views:
         body = yield from self.body(name)
         now = self._documents.time_in(body)
         periods: dict[int, LeasePeriod] = {}
-        for event in body.get("events", ()):
-            token, kind, at = event["token"], event["kind"], event["at"]
+        for event in events(body):
+            token, kind, at = event.token, event.kind, event.at
             period = periods.get(token) or LeasePeriod(
-                name, event["slot"], token, event["node"], None, None, None, None, True, ""
+                name, event.slot, token, event.node, None, None, None, None, True, ""
             )
             if kind == "granted":
-                period = replace(period, since=_utc(at), worker_version=event.get("version"))
+                period = replace(period, since=_utc(at), worker_version=event.worker_version)
             elif kind in ("released", "expired", "revoked"):
                 period = replace(
                     period, until=_utc(at), held_for=at - period.since.timestamp() if period.since else None
                 )
                 if kind == "revoked" or period.end != "revoked":
-                    period = replace(period, end=kind, reason=event["reason"])
+                    period = replace(period, end=kind, reason=event.reason)
             periods[token] = period
-        since = {each["token"]: each["since"] for each in body.get("holders", ())}
+        since = {each.token: each.since for each in body.holders}
         for info in self._infos(name, body):
             until = _utc(now + info.expires_in) if info.revoked else None
             periods[info.token] = LeasePeriod(
@@ -139,38 +142,39 @@ class Views:
 
     # Watches.
 
-    def _position(self, bodies: dict[str, Json], least: int) -> Position:
-        names = {name: body["events"][-1]["number"] for name, body in bodies.items() if "events" in body}
+    def _position(self, bodies: dict[str, NameBody], least: int) -> Position:
+        names = {name: body.newest_event for name, body in bodies.items() if body.events}
         position = Position(max([least, *names.values()]))
         position.names, position.epoch, position.taken_at = names, self._documents.epoch, self._documents.clock()
         return position
 
     def newest(self, task: Task[Any]) -> Rule[int]:
-        return self._position((yield from self._all(task, NAMES, "")), 0)
+        return self._position((yield from self._all(task, NameBody, "")), 0)
 
     def events(
         self, prefix: str, after: int, extended: bool, every_s: float, task: Task[Any]
     ) -> Rule[tuple[list[LeaseEvent | WatchGap], int]]:
         """Look for events, and pause if there are none. They are in order for each name, and sorted by the store's clock between names."""
         task.until = float("inf")
-        yield from self._documents.read("root")
-        bodies = yield from self._all(task, NAMES, prefix)
+        yield from self._documents.read(ROOT)
+        bodies = yield from self._all(task, NameBody, prefix)
         for name, body in bodies.items():
-            if any(self._documents.left(each) <= 0 for each in body.get("holders", ())):
-                bodies[name] = yield from self._rules.tidied(NAMES + name)
+            if any(self._documents.left(each.stamp) <= 0 for each in body.holders):
+                bodies[name] = yield from self._rules.names.tidied(name)
         now = self._position(bodies, after)
         if not isinstance(after, Position) or after.epoch != now.epoch or now.taken_at - after.taken_at > IDLE_S / 2:
             return [WatchGap(int(after), int(now))], now
-        if any(body.get("forgot", 0) > after.names.get(name, 0) for name, body in bodies.items()):
+        if any(body.dropped_event > after.names.get(name, 0) for name, body in bodies.items()):
             return [WatchGap(int(after), int(now))], now
         told = [
             LeaseEvent(
-                each["number"], each["kind"], name, each["slot"], each["token"], each["node"], each["reason"], each["at"],
-                _utc(each["at"]), each.get("version"),
+                each.number, each.kind, name, each.slot, each.token, each.node, each.reason, each.at,
+                _utc(each.at), each.worker_version,
             )
             for name, body in bodies.items()
-            for each in body.get("events", ())
-            if each["number"] > after.names.get(name, 0) and (extended or each["kind"] != "extended")
+            if body.newest_event > after.names.get(name, 0)
+            for each in events(body)
+            if each.number > after.names.get(name, 0) and (extended or each.kind != "extended")
         ]  # fmt: skip
         if not told:
             yield Pause(every_s)
@@ -182,9 +186,9 @@ class Views:
         """After a pause, return the records that differ from the versions in ``known``."""
         task.until = float("inf")
         yield Pause(pause_s)
-        bodies = yield from self._all(task, RECORDS, prefix)
-        there = {key: body for key, body in bodies.items() if "value" in body}
-        changed = [(key, record_in(body)) for key, body in there.items() if known.get(key) != body["version"]]
+        bodies = yield from self._all(task, RecordBody, prefix)
+        there = {key: body for key, body in bodies.items() if body.value is not None}
+        changed = [(key, record_in(body)) for key, body in there.items() if known.get(key) != body.version]
         return [*changed, *((key, None) for key in known if key not in there)]
 
 

@@ -11,8 +11,10 @@ import os
 import sys
 import threading
 import traceback
+from asyncio import BaseTransport
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
+from weakref import WeakSet
 
 T = TypeVar("T")
 
@@ -87,3 +89,40 @@ class PerProcess(Generic[T]):
     def set(self, value: T) -> None:
         """Give this process a value that exists already."""
         self._made[this_process()] = value
+
+
+# Descriptors. A copy in a forked child would keep a lock, a port or a connection of a process that has ended, and block its successor.
+
+
+class _Descriptor(Protocol):
+    def fileno(self) -> int:
+        """Return -1 when it is closed."""
+
+
+_descriptors: WeakSet[_Descriptor] = WeakSet()
+_connections: WeakSet[BaseTransport] = WeakSet()
+
+
+def release_after_fork(descriptor: _Descriptor) -> None:
+    """Release this lock or socket in every child that is forked while it is open."""
+    _descriptors.add(descriptor)
+
+
+def release_connection_after_fork(transport: BaseTransport) -> None:
+    """Do the same for a connection of an event loop, whose socket cannot be referenced weakly."""
+    _connections.add(transport)
+
+
+def _release_all() -> None:
+    found = [*_descriptors, *(transport.get_extra_info("socket") for transport in _connections)]
+    numbers = [number for each in found if each is not None and (number := each.fileno()) >= 0]
+    if not numbers:
+        return
+    # Replaced, not closed: an owner that still uses the number would close another file that got it later.
+    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    for number in numbers:
+        os.dup2(nothing, number, inheritable=False)
+    os.close(nothing)
+
+
+os.register_at_fork(after_in_child=_release_all)

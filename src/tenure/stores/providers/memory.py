@@ -27,6 +27,8 @@ _tables: Final[dict[tuple[str, str], _Table]] = {}
 class MemoryStore(Store):
     """See ``Store``."""
 
+    between_processes = False
+
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         self._table = _tables.setdefault((url, namespace), _Table())

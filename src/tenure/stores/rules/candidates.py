@@ -1,79 +1,95 @@
-"""Candidates, in the document of their name.
-
-Each has ``node``, ``info`` (weight, rank and metadata), ``since``, the ``id`` of its registration, its counters and a stamp.
-``revision`` changes with them. ``claimed``: when the free name was first claimed. ``elected``: the token of the last grant.
-"""
+"""The candidates of a strategic election, which are kept in the document of their name."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
-from tenure.stores.rules.documents import Draft, Json, Rule
-from tenure.stores.rules.leases import LeaseRules, Refusal
-from tenure.stores.rules.names import EVERYBODY, NAMES, check_room, remove
+from tenure.stores.rules.bodies import Candidate, NameBody
+from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.grants import Refusal
+from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.names import EVERYBODY, GROWTH_MAX_BYTES, check_room
+from tenure.stores.rules.requests import Rule
 
 
-def described(info: CandidateInfo) -> Json:
-    """What a candidate says of itself. It is a copy: the caller may change its metadata later."""
-    return {"node": info.node_id, "info": [float(info.weight), info.rank, arguments.metadata(info.metadata).decode()]}
+class Description(NamedTuple):
+    """What a candidate says about itself. It is a copy, because the caller may change its metadata later."""
+
+    node: str
+    weight: float
+    rank: int
+    metadata: str
 
 
-def _find(body: Json, node: str) -> Json | None:
-    return next((each for each in body.get("candidates", ()) if each["node"] == node), None)
+def described(info: CandidateInfo) -> Description:
+    return Description(info.node_id, float(info.weight), info.rank, arguments.metadata(info.metadata).decode())
+
+
+def find(body: NameBody, node: str) -> Candidate | None:
+    return next((each for each in body.candidates if each.node == node), None)
 
 
 def register(
-    rules: LeaseRules, name: str, candidate: Json, ttl_s: float, registration: str, only_if_absent: bool
+    rules: LeaseRules, name: str, candidate: Description, ttl_s: float, registration: str, only_if_absent: bool
 ) -> Rule[bool]:
     """Returns False if ``only_if_absent`` is set, and another registration has this node id."""
     documents = rules.documents
+    node, weight, rank, metadata = candidate
 
-    def edit(draft: Draft) -> bool:
+    def edit(draft: Draft[NameBody]) -> bool:
         body = draft.body
         rules.names.tidy(body)
-        found = _find(body, candidate["node"])
+        found = find(body, node)
         if found is None:
-            check_room(draft, name)
-            found = {"id": registration, "since": documents.time_in(body), "info": None}
-            body.setdefault("candidates", []).append(found)
+            check_room(draft, GROWTH_MAX_BYTES)
+            since, stamp = documents.time_in(body), documents.stamp(ttl_s)
+            body.candidates += (Candidate(registration, node, since, stamp, weight, rank, metadata),)
         elif only_if_absent:
-            return bool(found["id"] == registration)
-        if found["info"] != candidate["info"]:
+            return found.id == registration
+        else:
+            stamp = documents.stamp(max(ttl_s, documents.left(found.stamp)))
+            renewed = found._replace(stamp=stamp, weight=weight, rank=rank, metadata=metadata)
+            body.candidates = tuple(renewed if each is found else each for each in body.candidates)
+        if found is None or (found.weight, found.rank, found.metadata) != (weight, rank, metadata):
             rules.names.revise(body)
-        found.update(candidate, **documents.stamp(max(ttl_s, documents.left(found) if "beat" in found else 0.0)))
         return True
 
-    return (yield from documents.change(NAMES + name, edit)).value
+    return (yield from rules.names.grow(name, edit)).value
 
 
 def unregister(rules: LeaseRules, name: str, node: str) -> Rule[None]:
-    def edit(draft: Draft) -> None:
-        if found := _find(draft.body, node):
-            remove(draft.body, "candidates", found)
-            rules.names.revise(draft.body)
-            draft.wake = EVERYBODY if "candidates" in draft.body and "holders" not in draft.body else ""
+    def edit(draft: Draft[NameBody]) -> None:
+        body = draft.body
+        if find(body, node):
+            body.candidates = tuple(each for each in body.candidates if each.node != node)
+            rules.names.revise(body)
+            draft.wake = EVERYBODY if body.candidates and not body.holders else ""
 
-    yield from rules.documents.change(NAMES + name, edit)
+    yield from rules.names.change(name, edit)
 
 
-def view(rules: LeaseRules, name: str, body: Json) -> Candidates:
+def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
     """The candidates of a document that was tidied."""
     infos = tuple(
         CandidateInfo(
-            each["node"], each["info"][0], each["info"][1], arguments.read_metadata(each["info"][2].encode()), each["since"],
-            each.get("start"), each.get("end"), each.get("completed", 0), each.get("failed", 0),
+            each.node, each.weight, each.rank, arguments.read_metadata(each.metadata.encode()), each.since,
+            each.last_start, each.last_end, each.completed, each.failed,
         )
-        for each in body.get("candidates", ())
+        for each in body.candidates
     )  # fmt: skip
-    revision, elected = (body["revision"], body.get("elected", 0)) if infos else (0, 0)
+    revision, elected = (body.revision, body.elected) if infos else (0, 0)
     return Candidates(name, revision, rules.documents.time_in(body), elected, infos)
 
 
-def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft) -> Refusal | None:
+def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameBody]) -> Refusal | None:
     """Refuse a claim unless the candidates are still those that the strategy saw, and those before it have had their time."""
     body = draft.body
-    if (body.get("revision"), len(body.get("candidates", ()))) != (seen.revision, len(seen)):
+    if (body.revision, len(body.candidates)) != (seen.revision, len(seen)):
         return Refusal("held")
     now = rules.documents.time_in(body)
-    left_s = body.setdefault("claimed", now) + delay_s - now
+    if body.claimed is None:
+        body.claimed = now
+    left_s = body.claimed + delay_s - now
     return Refusal("held", left_s) if left_s > 0 else None

@@ -1,158 +1,110 @@
-"""Documents: how they are read and changed, and when the time that one of them promises is over."""
+"""How documents are read and changed, and when a period that one of them records is over."""
 
 from __future__ import annotations
 
-import json
-import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
-from tenure.core.errors import CoordinationError, ProtocolError, Unavailable
+from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, copy, decode, encode
+from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
+from tenure.stores.rules.requests import Pause, Rule, Scan, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
-FORMAT: Final = 1
+ROOT: Final = "root"
 NUMBERS_PER_S: Final = 1 << 21
-# By how much both wall clocks must be past an end.
+# By how much both wall clocks must be past the end of a period.
 SLACK_S: Final = 1.0
-# An older reading of the store's clock is taken again.
+# A reading of the store's clock that is older than this is taken again.
 READING_S: Final = 60.0
 CACHED_MAX: Final = 512
-BEATS_MAX: Final = 50_000
+STAMPS_MAX: Final = 50_000
 
 T = TypeVar("T")
-Json = dict[str, Any]
-_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 
 
-class Scan(NamedTuple):
-    prefix: str
-    cursor: object | None
+class Clocks(Protocol):
+    """The monotonic clock, the wall clock and the random numbers of one process."""
+
+    @property
+    def clock(self) -> Callable[[], float]: ...
+    def wall(self) -> float: ...
+    def new_id(self) -> str: ...
 
 
-class Turn(NamedTuple):
-    """Wait until no other call of this process changes the key. This saves refused swaps; safety does not depend on it."""
-
-    key: str
-
-
-class Pause(NamedTuple):
-    """Wait for this long, or until the call is woken."""
-
-    seconds: float
-
-
-Request = Read | Swap | Scan | Turn | Pause
-Rule = Generator[Request, Any, T]
+class Blocked(Exception):
+    """The store refused a swap because a former holder's fenced transaction is still open."""
 
 
 def refused(detail: str, hint: str) -> Unavailable:
-    """The error for a call that the rules refuse. The store has answered, so it is no outage."""
+    """The error for a call that the rules refuse. The store has answered, so it is not an outage."""
     error = Unavailable(detail, hint)
     error.answered = True
     return error
 
 
-def _checksum(body: bytes) -> str:
-    return f"{zlib.crc32(body):08x}"
-
-
-def decode(key: str, seen: Seen) -> Json:
-    """Return the body of a document, which is empty if the key is absent. Raises ProtocolError."""
-    if seen.value is None:
-        return {}
-    try:
-        whole = json.loads(seen.value)
-        if whole["format"] > FORMAT:
-            raise ProtocolError(
-                f"the document {key!r} has the newer format {whole['format']}", "upgrade tenure in this process"
-            )
-        if whole["sum"] == _checksum(seen.value.partition(b'"body":')[2][:-1]):
-            return dict(whole["body"])
-    except (ValueError, TypeError, KeyError, RecursionError):
-        pass
-    raise ProtocolError(
-        f"the document {key!r} is damaged", "stop the processes that use it, then delete it from the store"
-    )
-
-
-def _keep(cache: OrderedDict[str, T], key: str, value: T) -> None:
+def _remember(cache: OrderedDict[str, T], key: str, value: T) -> None:
     cache[key] = value
     cache.move_to_end(key)
     if len(cache) > CACHED_MAX:
         cache.popitem(last=False)
 
 
-def _copy(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {field: _copy(each) for field, each in value.items()}
-    return [_copy(each) for each in value] if isinstance(value, (list, tuple)) else value
-
-
-def _copy_body(body: Json) -> Json:
-    """Events are most of a document. Copies share them, since no rule edits an event."""
-    return {field: list(each) if field == "events" else _copy(each) for field, each in body.items()}
-
-
 @dataclass(slots=True)
-class Draft:
-    """A document while a rule edits it. It is written if ``body`` has changed, or with ``force``."""
+class Draft(Generic[B]):
+    """A document while a rule edits it. It is written if ``body`` has changed, or with ``force``.
 
-    body: Json
+    See ``Document`` for ``wake``, ``durable`` and ``fences``.
+    """
+
+    body: B
     seen: Seen
     wake: str = ""
     force: bool = False
+    durable: bool = True
+    fences: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Changed(Generic[T]):
-    """What an edit returned, the body afterwards, the store's epoch, and a time before the swap was sent."""
+@dataclass(slots=True)
+class Changed(Generic[B, T]):
+    """What an edit returned, the body afterwards (read only), the store's epoch, and a time before the swap was sent."""
 
     value: T
-    body: Json
+    body: B
     epoch: str
     began: float
 
 
 class Documents:
-    """What one process knows of the documents and of the store's clock.
+    """What one process knows about the documents and the store's clock.
 
     Args:
-        clock: this process's monotonic clock.
-        wall: this machine's wall clock.
         clock_step: see ``Store``.
-        clocks: whether two wall clocks that agree may end a promise.
+        trust_clocks: whether two wall clocks that agree may end a period.
 
     Attributes:
-        epoch: of the last answer. None before the first one.
+        epoch: of the last answer, or None before the first one.
+        on_epoch: called when an answer shows a different epoch than the one before it.
     """
 
-    def __init__(
-        self,
-        clock: Callable[[], float],
-        wall: Callable[[], float],
-        entropy: Callable[[int], bytes],
-        clock_step: float,
-        clocks: bool,
-    ) -> None:
-        self.clock = clock
-        self.wall = wall
-        self._entropy = entropy
+    def __init__(self, clocks: Clocks, clock_step: float, trust_clocks: bool) -> None:
+        self.clock = clocks.clock
+        self.wall = clocks.wall
+        self.new_id = clocks.new_id
         self._clock_step = clock_step
-        self._clocks = clocks
+        self._trust_clocks = trust_clocks
         self.epoch: str | None = None
-        self._cache: OrderedDict[str, Seen] = OrderedDict()
-        # By key, the last value that this process sent, and its body. Decoding it again would cost more than the request.
-        self._sent: OrderedDict[str, tuple[bytes, Json]] = OrderedDict()
+        self.on_epoch: Callable[[], object] = lambda: None
+        self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._over_at: OrderedDict[str, float] = OrderedDict()
+        # By key: the last tick in which this process checked for a request for priority, and until when it pauses.
+        self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
         # The store's clock lies between ``clock() + _least`` and ``clock() + _most``.
         self._least = self._most = 0.0
         self._read_at = float("-inf")
-
-    def new_id(self) -> str:
-        return self._entropy(8).hex()
 
     # Time.
 
@@ -160,51 +112,56 @@ class Documents:
         """The store's clock, rounded down."""
         return self.clock() + self._least
 
-    def time_in(self, body: Json) -> float:
+    def time_in(self, body: Body) -> float:
         """The store's clock, but not before the document's last write."""
-        return max(float(body.get("at", 0.0)), round(self.store_time(), 6))
+        return max(body.at, round(self.store_time(), 6))
 
     def number_after(self, last: int) -> int:
-        """A token or a version. The clock carries it over numbers that the store has forgotten or swept."""
+        """A token or a version. It is at least the store's clock, so it also exceeds numbers that were lost or swept."""
         return max(last + 1, int(self.store_time() * NUMBERS_PER_S))
 
-    def stamp(self, seconds: float) -> Json:
-        """A promise to stay for so long from now: as a duration, by the store's clock, and by this machine's."""
+    def stamp(self, seconds: float) -> Stamp:
+        """A period that starts now."""
         now = self.clock()
         by_store = now + self._most + (now - self._read_at) * CLOCK_DRIFT + seconds
-        return {
-            "beat": self.new_id(),
-            "for": round(seconds, 4),
-            "store": round(by_store, 3),
-            "wall": round(self.wall() + seconds, 3),
-        }
+        return Stamp(self.new_id(), round(seconds, 4), round(by_store, 3), round(self.wall() + seconds, 3))
 
-    def left(self, stamped: Json) -> float:
+    def left(self, stamp: Stamp) -> float:
         """Seconds until a stamp that the store has shown is certainly over.
 
         It is over once this process has known it for its whole duration, or once both wall clocks say so. One wrong clock only delays that.
         """
-        beat, now = stamped["beat"], self.clock()
-        if beat in self._over_at:
-            self._over_at.move_to_end(beat)
+        now = self.clock()
+        if stamp.id in self._over_at:
+            self._over_at.move_to_end(stamp.id)
         else:
-            by_store = stamped["store"] - self.store_time() + (now - self._read_at) * CLOCK_DRIFT
-            self._over_at[beat] = now + min(stamped["for"], self.by_clocks(by_store, stamped["wall"] - self.wall()))
-            if len(self._over_at) > BEATS_MAX:
+            by_store = stamp.store - self.store_time() + (now - self._read_at) * CLOCK_DRIFT
+            self._over_at[stamp.id] = now + min(stamp.seconds, self.by_clocks(by_store, stamp.wall - self.wall()))
+            if len(self._over_at) > STAMPS_MAX:
                 self._over_at.popitem(last=False)
-        return self._over_at[beat] - now
+        return self._over_at[stamp.id] - now
 
     def by_clocks(self, by_store: float, by_wall: float) -> float:
-        return max(by_store, by_wall) + SLACK_S if self._clocks else float("inf")
+        return max(by_store, by_wall) + SLACK_S if self._trust_clocks else float("inf")
+
+    def approximate_time(self) -> float:
+        """A time that all processes roughly agree on. Use it to schedule requests, and never for safety."""
+        return self.wall() if self._clock_step else self.store_time()
+
+    def approximate_age(self, by_store: float, by_wall: float) -> float:
+        """Seconds since a moment that a document records by both clocks. See ``approximate_time``."""
+        return self.approximate_time() - (by_wall if self._clock_step else by_store)
 
     # Requests.
 
     def _note(self, seen: Seen, sent: float) -> None:
-        self.epoch = seen.epoch
         if seen.now is not None and sent >= self._read_at:
-            # A reading is as old as its request: the process may have stood still since, and a token from it would be too low.
+            # A reading is as old as its request: the process may have been paused since, and a token from it would be too low.
             self._read_at = sent
             self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
+        if seen.epoch != self.epoch:
+            self.epoch = seen.epoch
+            self.on_epoch()
 
     def read(self, key: str) -> Rule[Seen]:
         sent = self.clock()
@@ -212,55 +169,139 @@ class Documents:
         self._note(seen, sent)
         return seen
 
-    def swap(self, key: str, version: object | None, body: Json | None, wake: str = "") -> Rule[tuple[bool, Seen]]:
-        """Write ``body``, or delete the key if it is None."""
-        new = None if body is None else self._document(key, body, wake)
+    def get(self, kind: type[B], key: str) -> Rule[B]:
+        return decode(kind, key, (yield from self.read(key)).value)
+
+    def swap(self, request: Swap) -> Rule[tuple[bool, Seen]]:
         sent = self.clock()
-        answer: tuple[bool, Seen] = yield Swap(key, version, new)
+        answer: tuple[bool, Seen] = yield request
         self._note(answer[1], sent)
         return answer
 
-    def _document(self, key: str, body: Json, wake: str) -> Document:
-        body["at"], body["wall"] = self.time_in(body), round(self.wall(), 3)
-        written, text = self.new_id(), _encode(body).encode()
-        value = f'{{"format":{FORMAT},"id":"{written}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
+    def read_all(self, keys: Sequence[str]) -> Rule[list[Seen]]:
+        sent = self.clock()
+        answers: list[Seen] = yield Together(tuple(map(Read, keys)))
+        self._note(answers[-1], sent)
+        return answers
+
+    def swap_all(self, requests: Sequence[Swap]) -> Rule[list[tuple[bool, Seen]]]:
+        sent = self.clock()
+        answers: list[tuple[bool, Seen]] = yield Together(tuple(requests))
+        self._note(answers[-1][1], sent)
+        return answers
+
+    def write(self, key: str, draft: Draft[B]) -> Swap:
+        """Return the swap that replaces the document which the draft was made from."""
+        body = draft.body
+        body.streak = min(body.streak + 1, BUSY_STREAK) if self._just_written(body) else 0
+        body.at, body.wall = self.time_in(body), round(self.wall(), 3)
+        write_id = self.new_id()
+        value = encode(body, write_id)
         if len(value) > DOCUMENT_MAX_BYTES:
             raise refused(
                 f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names"
             )
-        _keep(self._sent, key, (value, _copy_body(body)))
-        holder = next((each["node"] for each in body.get("holders", ()) if "ended" not in each), "")
-        return Document(written, value, body.get("token", 0), wake, holder)
+        token, holder = 0, ""
+        if isinstance(body, NameBody):
+            token, holder = body.token, next((each.node for each in body.holders if not each.ended), "")
+        return Swap(
+            key, draft.seen.version, Document(write_id, value, token, draft.wake, holder, draft.durable, draft.fences)
+        )
 
     def scan(self, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Seen], object | None]]:
         if self.clock() - self._read_at > READING_S:
-            yield from self.read("root")
+            yield from self.read(ROOT)
         page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
         return page
 
-    def change(self, key: str, edit: Callable[[Draft], T]) -> Rule[Changed[T]]:
-        """Read, edit and swap until it holds. A cached document may lead to a swap, but never to an answer."""
+    def change(
+        self, kind: type[B], key: str, edit: Callable[[Draft[B]], T], pause_max_s: float = PAUSE_MAX_S
+    ) -> Rule[Changed[B, T]]:
+        """Read, edit and swap until the swap succeeds. A cached document may lead to a swap, but never to an answer.
+
+        Raises Blocked, or what ``edit`` raises. See ``Race`` for ``pause_max_s``.
+        """
         yield Turn(key)
-        seen, fresh = self._cache.pop(key, None) or Seen(None, None, None, self.epoch or ""), False
+        seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
+        before = cached if isinstance(cached, kind) else None
+        race, fresh = Race(pause_max_s), False
         while True:
             while self.clock() - self._read_at > READING_S:
-                seen, fresh = (yield from self.read(key)), True
+                seen, before, fresh = (yield from self.read(key)), None, True
             began = self.clock()
             try:
-                sent = self._sent.get(key)
-                before = sent[1] if sent and sent[0] == seen.value else decode(key, seen)
-                draft = Draft(_copy_body(before), seen)
+                before = before or decode(kind, key, seen.value)
+                draft = Draft(copy(before), seen)
                 value = edit(draft)
-                changed = draft.force or draft.body != before
             except CoordinationError:
                 if fresh:
                     raise
-                changed = False
-            if changed:
-                done, seen = yield from self.swap(key, seen.version, draft.body, draft.wake)
+                seen, before, fresh = (yield from self.read(key)), None, True
+                continue
+            if draft.force or draft.body != before:
+                if (yield from self.take_turns(key, before, race)):
+                    yield Turn(key)
+                    fresh = False
+                    continue
+                done, seen = yield from self.swap(self.write(key, draft))
+                if seen.blocked:
+                    raise Blocked
+                if not done:
+                    race.lost(began, self.clock())
             elif not (done := fresh):
                 seen = yield from self.read(key)
             if done:
-                _keep(self._cache, key, seen)
+                entry: tuple[Seen, Body] = (seen, draft.body)
+                _remember(self._cache, key, entry)
                 return Changed(value, draft.body, seen.epoch, began)
-            fresh = True
+            before, fresh = None, True
+
+    # Contention: see ``contention.py``.
+
+    def _just_written(self, body: Body) -> bool:
+        return self.approximate_age(body.at, body.wall) < GAP_S
+
+    def take_turns(self, key: str, body: Body, race: Race) -> Rule[bool]:
+        """Before a swap, ask for priority or give way to a caller that has. Returns whether time has passed."""
+        now = self.clock()
+        if race.starving(now):
+            if now < race.asked_until:
+                return False
+            yield from self._ask_for_priority(key, race)
+        elif body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
+            return False
+        else:
+            tick = self.approximate_time() // TICK_S * TICK_S
+            checked, pause_until = self._checked.get(key, (None, 0.0))
+            if now < pause_until:
+                pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
+                yield Pause(pause_s)
+                race.losses = 0
+            elif checked != tick and not race.checked:
+                race.checked = True
+                yield from self._check_priority(key, tick)
+            else:
+                return False
+        return True
+
+    def _ask_for_priority(self, key: str, race: Race) -> Rule[None]:
+        seen = yield from self.read(PRIORITY + key)
+        for _ in range(2):
+            body, now = decode(PriorityBody, PRIORITY + key, seen.value), self.approximate_time()
+            lasts_s = TICK_S + race.needs_s
+            if 0 < body.until - now <= TICK_S + PAUSE_MAX_S and body.pause >= race.needs_s / 2:
+                # Another caller has asked for about as much.
+                lasts_s = body.until - now
+                break
+            body.until, body.pause = round(now + lasts_s, 3), round(race.needs_s, 4)
+            done, seen = yield from self.swap(self.write(PRIORITY + key, Draft(body, seen, durable=False)))
+            if done:
+                break
+        race.asked_until = self.clock() + lasts_s + race.needs_s
+
+    def _check_priority(self, key: str, tick: float) -> Rule[None]:
+        body = yield from self.get(PriorityBody, PRIORITY + key)
+        # A request that lasts longer than any can was written by a wrong clock.
+        active = 0 < body.until - tick <= 2 * TICK_S + PAUSE_MAX_S
+        pause_s = tick + body.pause - self.approximate_time() if active else 0.0
+        _remember(self._checked, key, (tick, self.clock() + min(pause_s, PAUSE_MAX_S)))

@@ -1,104 +1,207 @@
-"""The document of one name, and the edits that all rules share.
-
-``token``: of the newest grant. ``epoch``: the one for which that grant's caller had sat out the grace period.
-``holders``: each has an ``id`` of its acquisition, ``token``, ``slot``, ``most`` (its ``max_leaders``), ``node``, ``meta``, ``lease``,
-``since`` and a stamp. It may be ``revoked``, or ``ended`` within its ``min_lease_time``. ``writes`` are its records with a write under way.
-It is ``used`` once its holder has written to it, which shows that the grant reached its caller.
-``unsettled``: the record and the token of each write that a former holder may still make.
-``line``: the waiters, each with ``id`` and ``node``. ``turn``: a stamp, within which the first must answer.
-``candidates``, ``revision``, ``claimed``, ``elected``: see ``candidates.py``.
-``revocations``: the newest ones, each with the tokens of the leases that it ended.
-``events``: the newest ones. ``forgot``: the number of the last event that was dropped.
-"""
+"""The edits of a name's document that all rules share. ``NameBody`` describes the document."""
 
 from __future__ import annotations
 
-from typing import Final
+import contextlib
+from collections.abc import Callable
+from typing import Final, Literal, TypeVar
 
 from tenure.core.arguments import read_metadata
+from tenure.core.errors import ProtocolError, Unavailable
 from tenure.core.values import EventKind, version_in
-from tenure.stores.rules.documents import Documents, Draft, Json, refused
+from tenure.stores.rules.bodies import Event, FormerHolder, Holder, NameBody, RecordBody, Stamp, Unsettled, decode
+from tenure.stores.rules.contention import PAUSE_MAX_S
+from tenure.stores.rules.documents import Changed, Documents, Draft, refused
+from tenure.stores.rules.requests import Rule
+from tenure.stores.store import Seen
 
 NAMES: Final = "n/"
+RECORDS: Final = "r/"
 EVERYBODY: Final = "*"
 EVENTS_KEPT: Final = 16
-# The rest is room for events, and for the holders' notes of their writes.
+# New holders and candidates are refused above the first size, and new waiters and record writes above the second. The rest of a
+# document is reserved for the edits that must never fail: renewals, releases, revocations and expiries.
 GROWTH_MAX_BYTES: Final = 160 * 1024
+NOTES_MAX_BYTES: Final = 172 * 1024
+# So many writes of former holders are settled concurrently, and then the progress is saved.
+SETTLED_AT_A_TIME: Final = 32
+
+T = TypeVar("T")
+Counter = Literal["started", "completed", "failed"]
 
 
-def check_room(draft: Draft, name: str) -> None:
-    """Raises Unavailable if the document must not get another holder or candidate."""
-    if len(draft.seen.value or b"") > GROWTH_MAX_BYTES:
-        raise refused(
-            f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names"
-        )
+class _Full(Exception):
+    """The document has no room for an edit."""
 
 
-def holder(body: Json, acquisition: str) -> Json | None:
-    return next((each for each in body.get("holders", ()) if each["id"] == acquisition), None)
+def has_room(draft: Draft[NameBody], limit: int) -> bool:
+    return len(draft.seen.value or b"") <= limit
 
 
-def happened(body: Json, kind: EventKind, token: int) -> bool:
-    return any(event["kind"] == kind and event["token"] == token for event in body.get("events", ()))
+def check_room(draft: Draft[NameBody], limit: int) -> None:
+    """For edits that make the document larger. Run them with ``Names.grow``."""
+    if not has_room(draft, limit):
+        raise _Full
 
 
-def was_revoked(body: Json, token: int) -> bool:
-    return any(token in tokens for tokens in body.get("revocations", {}).values())
+def holder(body: NameBody, acquisition: str) -> Holder | None:
+    for each in body.holders:
+        if each.id == acquisition:
+            return each
+    return None
 
 
-def remove(body: Json, field: str, entry: object) -> None:
-    """Take an entry out of a list. An empty list is left out."""
-    body[field].remove(entry)
-    if not body[field]:
-        del body[field]
+def update(body: NameBody, entry: Holder) -> Holder:
+    """Replace the holder that has the same id."""
+    body.holders = tuple([entry if each.id == entry.id else each for each in body.holders])
+    return entry
+
+
+def events(body: NameBody) -> list[Event]:
+    return [Event.parse(line) for line in body.events]
+
+
+def was_revoked(body: NameBody, token: int) -> bool:
+    return any(token in tokens for tokens in body.revocations.values())
 
 
 class Names:
-    """Edits of the documents of names."""
+    """Edits of the documents of names.
 
-    def __init__(self, documents: Documents) -> None:
+    Args:
+        fences: whether holders can fence transactions on this store.
+    """
+
+    def __init__(self, documents: Documents, fences: bool) -> None:
         self._documents = documents
+        self._fences = fences
 
-    def tell(self, body: Json, kind: EventKind, entry: Json, reason: str = "") -> None:
-        """Add an event about a holder."""
-        events = body.setdefault("events", [])
-        number = self._documents.number_after(events[-1]["number"] if events else 0)
-        event: Json = {"number": number, "kind": kind, "at": self._documents.time_in(body), "reason": reason}
-        event.update(slot=entry["slot"], token=entry["token"], node=entry["node"])
-        if kind == "granted" and entry["meta"]:
-            event["version"] = version_in(read_metadata(entry["meta"].encode()))
-        events.append(event)
-        if len(events) > EVENTS_KEPT:
-            body["forgot"] = events.pop(0)["number"]
+    # Edits.
 
-    def drop(self, body: Json, entry: Json) -> None:
-        """Free a holder's slot. The next holder must settle its writes."""
-        remove(body, "holders", entry)
-        self.abandon_writes(body, entry)
+    def add_event(self, body: NameBody, kind: EventKind, entry: Holder, reason: str = "") -> None:
+        documents = self._documents
+        number = body.newest_event = documents.number_after(body.newest_event)
+        version = version_in(read_metadata(entry.metadata.encode())) if kind == "granted" and entry.metadata else None
+        event = Event(number, kind, documents.time_in(body), entry.slot, entry.token, reason, version, entry.node)
+        if len(body.events) >= EVENTS_KEPT:
+            body.dropped_event, body.events = int(body.events[0].partition(" ")[0]), body.events[1:]
+        body.events += (event.line(),)
 
-    def abandon_writes(self, body: Json, entry: Json) -> None:
-        for key in entry.pop("writes", ()):
-            body.setdefault("unsettled", []).append([key, entry["token"]])
+    def drop(self, body: NameBody, entry: Holder, abort_after: Stamp | None = None) -> None:
+        """Free a holder's slot. Its record writes must be settled, and its fenced transactions must end, before the next grant.
 
-    def tidy(self, body: Json, spare: str = "") -> None:
+        The transactions may be aborted when ``abort_after`` is over, which by default is when the lease would have expired.
+        """
+        body.holders = tuple([each for each in body.holders if each.id != entry.id])
+        self._abandon_writes(body, entry)
+        if self._fences:
+            body.former += (FormerHolder(entry.token, abort_after or entry.stamp),)
+
+    def end_but_keep_slot(self, body: NameBody, entry: Holder, until: Stamp) -> None:
+        """End a lease whose ``min_lease_time`` is not over yet."""
+        self._abandon_writes(body, entry)
+        update(body, entry._replace(stamp=until, ended=True, writes=(), renew_every=0.0, minimum=None))
+
+    def _abandon_writes(self, body: NameBody, entry: Holder) -> None:
+        if entry.writes:
+            body.unsettled += tuple(Unsettled(key, entry.token) for key in entry.writes)
+
+    def tidy(self, body: NameBody, spare: str = "") -> None:
         """Drop the holders and candidates whose time is over, except the acquisition ``spare``."""
         left = self._documents.left
-        for entry in [each for each in body.get("holders", ()) if each["id"] != spare and left(each) <= 0]:
-            self.drop(body, entry)
-            self.tell(body, "vacated" if "ended" in entry else "expired", entry)
-            if "ended" not in entry:
-                self.count(body, entry, "failed")
-        for candidate in [each for each in body.get("candidates", ()) if left(each) <= 0]:
-            remove(body, "candidates", candidate)
+        for entry in body.holders:
+            if entry.id != spare and left(entry.stamp) <= 0:
+                self.drop(body, entry)
+                self.add_event(body, "vacated" if entry.ended else "expired", entry)
+                if not entry.ended:
+                    self.count(body, entry, "failed")
+        if body.candidates:
+            body.candidates = tuple(each for each in body.candidates if left(each.stamp) > 0)
 
-    def count(self, body: Json, entry: Json, counter: str) -> None:
-        """If the holder is a candidate, note that it has ``started``, ``completed`` or ``failed``."""
-        for candidate in body.get("candidates", ()):
-            if candidate["node"] == entry["node"]:
-                candidate["start" if counter == "started" else "end"] = self._documents.time_in(body)
-                if counter != "started":
-                    candidate[counter] = candidate.get(counter, 0) + 1
+    def count(self, body: NameBody, entry: Holder, counter: Counter) -> None:
+        """If the holder is a candidate, record that its run has started, completed or failed."""
+        for index, candidate in enumerate(body.candidates):
+            if candidate.node == entry.node:
+                now = self._documents.time_in(body)
+                if counter == "started":
+                    counted = candidate._replace(last_start=now)
+                elif counter == "completed":
+                    counted = candidate._replace(last_end=now, completed=candidate.completed + 1)
+                else:
+                    counted = candidate._replace(last_end=now, failed=candidate.failed + 1)
+                body.candidates = (*body.candidates[:index], counted, *body.candidates[index + 1 :])
                 self.revise(body)
 
-    def revise(self, body: Json) -> None:
-        body["revision"] = self._documents.number_after(body.get("revision", 0))
+    def revise(self, body: NameBody) -> None:
+        body.revision = self._documents.number_after(body.revision)
+
+    # Rules.
+
+    def change(
+        self, name: str, edit: Callable[[Draft[NameBody]], T], pause_max_s: float = PAUSE_MAX_S
+    ) -> Rule[Changed[NameBody, T]]:
+        return self._documents.change(NameBody, NAMES + name, edit, pause_max_s)
+
+    def grow(self, name: str, edit: Callable[[Draft[NameBody]], T]) -> Rule[Changed[NameBody, T]]:
+        """``change`` for an edit that calls ``check_room``. What dead holders and candidates have left behind does not count."""
+        try:
+            return (yield from self.change(name, edit))
+        except _Full:
+            yield from self.settle(name, (yield from self.tidied(name)))
+        try:
+            return (yield from self.change(name, edit))
+        except _Full:
+            raise _full(name) from None
+
+    def tidied(self, name: str) -> Rule[NameBody]:
+        """Drop what is over from a name's document, and return the rest."""
+        return (yield from self.change(name, lambda draft: self.tidy(draft.body))).body
+
+    def settle(self, name: str, body: NameBody) -> Rule[None]:
+        """Make sure that the writes in ``body.unsettled`` can no longer land. ``body`` must have been read from the store.
+
+        The progress is saved in the document, so a caller that runs out of time has not worked in vain.
+        """
+        pending = body.unsettled
+        while pending:
+            writes = pending[:SETTLED_AT_A_TIME]
+            yield from self.invalidate(writes)
+
+            def settled(draft: Draft[NameBody], writes: tuple[Unsettled, ...] = writes) -> None:
+                draft.body.unsettled = tuple(each for each in draft.body.unsettled if each not in writes)
+
+            remaining = set((yield from self.change(name, settled)).body.unsettled)
+            pending = tuple(each for each in pending if each in remaining)
+
+    def invalidate(self, writes: tuple[Unsettled, ...]) -> Rule[None]:
+        """Give each record a new version in the store, so that a late write has either landed already or will be refused."""
+        documents = self._documents
+        keys = sorted({RECORDS + each.key for each in writes})
+        records = _readable(dict(zip(keys, (yield from documents.read_all(keys)), strict=True)))
+        while records:
+            for draft in records.values():
+                draft.body.keep = True
+            answers = yield from documents.swap_all([documents.write(key, draft) for key, draft in records.items()])
+            changed = _readable({key: seen for key, (done, seen) in zip(records, answers, strict=True) if not done})
+            records = {key: draft for key, draft in changed.items() if not _written_by_others(key, draft.body, writes)}
+
+
+def _readable(found: dict[str, Seen]) -> dict[str, Draft[RecordBody]]:
+    """A record that this process cannot read has changed since any writer read it, and must not block the name."""
+    drafts = {}
+    for key, seen in found.items():
+        with contextlib.suppress(ProtocolError):
+            drafts[key] = Draft(decode(RecordBody, key, seen.value), seen)
+    return drafts
+
+
+def _written_by_others(key: str, record: RecordBody, writes: tuple[Unsettled, ...]) -> bool:
+    """Whether a live holder has just written the record, which invalidates late writes as well as any other new version does.
+
+    A former holder's own write does not, because its next write builds on that version without consulting the lease.
+    """
+    return record.token is not None and Unsettled(key.removeprefix(RECORDS), record.token) not in writes
+
+
+def _full(name: str) -> Unavailable:
+    return refused(f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names")

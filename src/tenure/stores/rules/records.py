@@ -1,13 +1,10 @@
 """Fenced records, without a transaction over two keys.
 
-A writer reads the record, notes the key in its own lease, and then swaps the record. The next holder rewrites every noted record before it
-starts: see ``LeaseRules.settle``.
+A writer reads the record, notes its key in its own lease, and then swaps the record. Before the next grant, every record that a former
+holder has noted is rewritten, so a late write fails on the version: see ``Names.settle``.
 
-A note stays until the next renewal. Until then, a further write of that record is one swap, which expects what the last one wrote. It lands
-before the record is rewritten, or it fails and goes the whole way.
-
-A record's document has its ``value`` in base64, its ``version``, the ``name`` and token (``by``) of its writer's lease, and the ``recent``
-writes. A deleted record has no ``value``.
+A note stays until the holder next edits its lease. Until then, another write of the same record is a single swap that expects what the
+last one wrote. It either lands before the record is rewritten, or it fails and starts from the beginning.
 """
 
 from __future__ import annotations
@@ -18,17 +15,23 @@ from typing import Final
 
 from tenure.core.errors import Indeterminate, fenced_error, version_error
 from tenure.core.values import Record
-from tenure.stores.rules.documents import Json, Rule, Turn, decode
-from tenure.stores.rules.leases import RECORDS, Hold, LeaseRules
+from tenure.stores.rules.bodies import RecordBody, Unsettled, copy, decode
+from tenure.stores.rules.contention import Race
+from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.leases import Hold, LastWrite, LeaseRules
+from tenure.stores.rules.names import RECORDS
+from tenure.stores.rules.requests import Admit, Rule
 from tenure.stores.store import Seen
 
 RECENT_KEPT: Final = 8
-# For so long, further writes use a note. Then the writer looks at its lease again.
+# For this long, further writes reuse a note. Then the writer consults its lease again.
 NOTE_S: Final = 1.0
+# So many writes can be in flight under one lease, and the others wait. This bounds what a dead holder leaves for its successor.
+WRITES_MAX: Final = 32
 
 
-def record_in(body: Json) -> Record | None:
-    return Record(base64.b64decode(body["value"]), body["version"], body["by"]) if "value" in body else None
+def record_in(body: RecordBody) -> Record | None:
+    return None if body.value is None else Record(base64.b64decode(body.value), body.version, body.token)
 
 
 @dataclass(slots=True)
@@ -36,8 +39,8 @@ class RecordWrite:
     """One write, through all its attempts. The first fields are those of ``Write``.
 
     Attributes:
-        sent_on: what a swap that got no answer was to replace, and that record's version.
-        noted: the write counts in ``Hold.writes``.
+        sent_on: the document that a swap without an answer was meant to replace, and that record's version.
+        noted: the write is counted in ``Hold.writes``.
     """
 
     key: str
@@ -54,71 +57,83 @@ class RecordWrite:
 
     def run(self, rules: LeaseRules) -> Rule[Record | bool]:
         """Return the record as written, or for a deletion whether there was one."""
-        documents, key, hold = rules.documents, RECORDS + self.key, self.hold
-        yield Turn(key)
-        known = self._last_written(documents.clock())
-        seen = known[0] if known else (yield from documents.read(key))
+        documents, key, hold, race = rules.documents, RECORDS + self.key, self.hold, Race()
+        yield Admit(f"write {key}", 1)
+        if hold is not None:
+            yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
+        last = self._last_write(rules)
+        if last is not None and (yield from documents.take_turns(key, last.body, race)):
+            last = None
+        seen = last.seen if last else (yield from documents.read(key))
         while True:
-            body = decode(key, seen)
+            began = documents.clock()
+            body = last.body if last else decode(RecordBody, key, seen.value)
             if version := self._landed(seen, body):
                 return self._result(version)
-            bound = body.get("name", "")
-            if bound and (hold is None or hold.name != bound):
-                raise fenced_error(
-                    self.about,
-                    bound,
-                    hold.name if hold else "",
-                    hold.entry["token"] if hold else 0,
-                    self.expected_version,
-                )
+            if body.name and (hold is None or hold.name != body.name):
+                name, token = (hold.name, hold.entry.token) if hold else ("", 0)
+                raise fenced_error(self.about, body.name, name, token, self.expected_version)
+            if last is None and (yield from documents.take_turns(key, body, race)):
+                seen = yield from documents.read(key)
+                continue
             if hold is not None:
                 self._count(hold)
-                if known is None:
-                    yield from self._note(rules, hold, bound)
-            # A renewal during the swap gives the hold a new mapping, so this write is not remembered.
-            written, noted_at, known = hold.written if hold else {}, known[1] if known else documents.clock(), None
-            found = body["version"] if "value" in body else 0
+                if last is None:
+                    yield from self._note(rules, hold, body.name)
+            # An edit of the lease during the swap gives the hold a new mapping, so this write is then not remembered.
+            written, noted_at, last = hold.written if hold else {}, last.noted_at if last else documents.clock(), None
+            found = 0 if body.value is None else body.version
             if self.expected_version not in (None, found):
                 raise version_error(self.about, self.expected_version or 0, found)
             if self.value is None and not found:
                 return False
-            self.sent_on, repeated = (seen, body.get("version", 0)), self.sent_on is not None
-            version = documents.number_after(max(body.get("version", 0), hold.entry["token"] if hold else 0))
-            swapped, seen = yield from documents.swap(key, seen.version, self._written(body, version))
+            self.sent_on, repeated = (seen, body.version), self.sent_on is not None
+            new = self._written(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
+            swapped, seen = yield from documents.swap(documents.write(key, Draft(new, seen)))
             if swapped or not repeated:
                 self.sent_on = None
             if swapped:
                 if self.value is not None:
-                    written[self.key] = (seen, noted_at)
-                return self._result(version)
+                    written[self.key] = LastWrite(seen, new, noted_at)
+                return self._result(new.version)
+            race.lost(began, documents.clock())
 
-    def end(self) -> None:
-        """No attempt follows. If a swap may still land, the record stays noted for as long as the lease lasts."""
+    def end(self) -> bool:
+        """Call this when no attempt follows. Returns False if a swap may still land: the record stays noted until ``invalidate``."""
         if self.hold is not None and self.noted and self.sent_on is None:
             self.noted = False
             self.hold.writes[self.key] -= 1
             if not self.hold.writes[self.key]:
                 del self.hold.writes[self.key]
+        return not self.noted
 
-    def _landed(self, seen: Seen, body: Json) -> int:
+    def invalidate(self, rules: LeaseRules) -> Rule[None]:
+        """Make sure that the swap without an answer can no longer land, so that such notes do not pile up in a long lease."""
+        assert self.hold is not None
+        yield from rules.names.invalidate((Unsettled(self.key, self.hold.entry.token),))
+        self.sent_on = None
+        self.end()
+
+    def _landed(self, seen: Seen, body: RecordBody) -> int:
         """Return the version that a swap without an answer has written, or 0."""
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
-        recent, before = body.get("recent", {}), self.sent_on[1]
+        recent, before = body.recent, self.sent_on[1]
         self.sent_on = None
         if self.id not in recent and len(recent) == RECENT_KEPT and min(recent.values()) > before:
             raise Indeterminate(
                 f"{self.about}: the answer was lost, and others have written the record since",
                 "read it, and decide again",
             )
-        return int(recent.get(self.id, 0))
+        return recent.get(self.id, 0)
 
-    def _last_written(self, now: float) -> tuple[Seen, float] | None:
+    def _last_write(self, rules: LeaseRules) -> LastWrite | None:
         """Take the entry of ``Hold.written`` if this write can build on it. It may lead to a swap, but never to an answer."""
-        if self.hold is None or self.noted or (known := self.hold.written.pop(self.key, None)) is None:
+        if self.hold is None or self.noted or (last := self.hold.written.pop(self.key, None)) is None:
             return None
-        fits = self.expected_version in (None, decode(self.key, known[0])["version"])
-        return known if fits and not self.hold.released and now < min(self.hold.deadline, known[1] + NOTE_S) else None
+        fits = self.expected_version in (None, last.body.version)
+        recent = rules.documents.clock() < last.noted_at + NOTE_S
+        return last if fits and recent and rules.may_write(self.hold) else None
 
     def _count(self, hold: Hold) -> None:
         if not self.noted:
@@ -126,22 +141,23 @@ class RecordWrite:
             hold.writes[self.key] += 1
 
     def _note(self, rules: LeaseRules, hold: Hold, bound: str) -> Rule[None]:
-        if (yield from rules.renew(hold, 0.0)) is None:
+        if (yield from rules.note_writes(hold)):
             return
         if self.sent_on is not None:
             raise Indeterminate(
                 f"{self.about}: the answer was lost, and the lease is over",
                 "the next holder sees whether it was written",
             )
-        raise fenced_error(self.about, bound, hold.name, hold.entry["token"])
+        raise fenced_error(self.about, bound, hold.name, hold.entry.token)
 
-    def _written(self, body: Json, version: int) -> Json:
-        recent = dict([*body.get("recent", {}).items(), (self.id, version)][-RECENT_KEPT:])
-        new = {"version": version, "recent": recent, "keep": body.get("keep", False), "at": body.get("at", 0.0)}
-        if self.value is not None:
-            name, token = (self.hold.name, self.hold.entry["token"]) if self.hold else ("", None)
-            new.update(value=base64.b64encode(self.value).decode(), name=name, by=token)
-        return new
+    def _written(self, before: RecordBody, version: int) -> RecordBody:
+        body = copy(before)
+        body.version = version
+        body.recent = dict([*before.recent.items(), (self.id, version)][-RECENT_KEPT:])
+        body.value = None if self.value is None else base64.b64encode(self.value).decode()
+        bound = self.hold if self.value is not None else None
+        body.name, body.token = (bound.name, bound.entry.token) if bound else ("", None)
+        return body
 
     def _result(self, version: int) -> Record | bool:
-        return self.value is None or Record(self.value, version, self.hold.entry["token"] if self.hold else None)
+        return self.value is None or Record(self.value, version, self.hold.entry.token if self.hold else None)

@@ -21,11 +21,9 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
-from tenure.cluster._socket import open_process
-from tenure.cluster.platform.files import release_after_fork
-from tenure.cluster.platform.ports import Env
+from tenure.core.runtime.forks import release_after_fork
 from tenure.core.runtime.switches import switch_is_on
 
 logger = logging.getLogger(__name__)
@@ -48,8 +46,31 @@ _LOOK_GROWTH: Final = 1.25
 # Each neighbour costs two descriptors. Together they get a quarter of what this process may open.
 _DESCRIPTORS_PER_NEIGHBOUR: Final = 8
 _LOOKS_MAX: Final = 1000
+_SYS_PIDFD_OPEN: Final = 434
 
 _mark_of_process: dict[int, int] = {}
+
+
+class Scheduler(Protocol):
+    """What ``Neighbours`` needs besides the running event loop."""
+
+    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> object: ...
+    def on_work_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
+        """Run ``work`` on another thread, and then ``done`` with its exception on the loop."""
+
+
+def open_process(process: int) -> int:
+    """Return a descriptor that is readable once the process has ended. Raises ProcessLookupError, or another OSError."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(process)
+    # Python has that function only if the system that it was built on had it, and conda's builds do not.
+    import ctypes
+
+    arguments = map(ctypes.c_long, (_SYS_PIDFD_OPEN, process, 0))
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def own_mark() -> int:
@@ -213,7 +234,7 @@ class Neighbours:
         died: called with the client ids of a process when it has ended, and all that it had started.
     """
 
-    def __init__(self, env: Env, place: str, died: Callable[[list[bytes]], object]) -> None:
+    def __init__(self, env: Scheduler, place: str, died: Callable[[list[bytes]], object]) -> None:
         self._env = env
         self._loop = asyncio.get_running_loop()
         self._place = place
@@ -235,6 +256,11 @@ class Neighbours:
         """When this process has died, let the others call ``died`` with this id."""
         self._clients[client_id] = None
         self._tell(client_id, own_mark(), *self._known)
+
+    def unregister(self, client_id: bytes) -> None:
+        """Let the others forget an id."""
+        self._clients.pop(client_id, None)
+        self._tell(client_id, 0, *self._known)
 
     def _tell(self, client_id: bytes, mark: int, *neighbours: Neighbour) -> None:
         """``mark``: 0 if nobody needs to remember this client."""
@@ -330,6 +356,8 @@ class Neighbours:
             client_id, mark = _MESSAGE.unpack(data)
             if not mark:
                 neighbour.clients.pop(client_id, None)
+                if neighbour.process == os.getpid():
+                    self.unregister(client_id)
                 continue
             neighbour.mark = mark
             neighbour.clients[client_id] = None
@@ -355,8 +383,7 @@ class Neighbours:
             if neighbour.process == os.getpid() and not self._closed:
                 # A client of this process was closed. Its process may open a million more.
                 for client_id in neighbour.clients:
-                    self._clients.pop(client_id, None)
-                    self._tell(client_id, 0, *self._known)
+                    self.unregister(client_id)
         if neighbour.connection.fileno() >= 0:
             self._loop.remove_reader(neighbour.connection.fileno())
             neighbour.connection.close()

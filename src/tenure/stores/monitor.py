@@ -1,0 +1,66 @@
+"""Follows the store itself: records a new epoch as soon as an answer shows it, and keeps ``promises`` up to date."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from tenure.stores.holding import Holding
+from tenure.stores.rules.requests import Refresh, Rule
+from tenure.stores.tasks import Task
+
+logger = logging.getLogger(__name__)
+
+REFRESH_S: Final = 5.0
+
+
+class Monitor:
+    """It sends nothing while the process makes no calls and does not read ``promises``."""
+
+    def __init__(self, holding: Holding) -> None:
+        self._holding = holding
+        self._loop = holding.loop
+        self._recording = False
+        self._recorded = ""
+        self._refresh_at = self._loop.clock() + REFRESH_S
+        holding.rules.documents.on_epoch = self._epoch_changed
+        self._loop.active = self.refresh_if_stale
+
+    def refresh_if_stale(self) -> None:
+        """Ask the store in the background what it promises now. Any thread may call this."""
+        loop = self._loop
+        if loop.clock() >= self._refresh_at and not loop.closing and not loop.forked:
+            self._refresh_at = loop.clock() + REFRESH_S
+            loop.post(self._spawn_refresh)
+
+    def _spawn_refresh(self) -> None:
+        self._holding.spawn("refresh the promises", self._refresh).background = True
+
+    def _refresh(self, task: Task[None]) -> Rule[None]:
+        if (promises := (yield Refresh())) is None:
+            self._refresh_at = float("inf")
+        else:
+            self._loop.promised(promises)
+
+    def _epoch_changed(self) -> None:
+        def ended(error: BaseException | None) -> None:
+            self._recording = False
+
+        if self._holding.rules.documents.epoch and not self._recording and not self._loop.closing:
+            self._recording = True
+            task = self._holding.spawn("record the epoch", self._record_epoch, float("inf"))
+            task.background, task.ended = True, ended
+
+    def _record_epoch(self, task: Task[Any]) -> Rule[None]:
+        """This dates an event that the store cannot date itself, and starts the grace period before anybody needs a lease."""
+        grace = self._holding.rules.grace
+        yield from grace.left()
+        root = grace.root
+        if self._recorded not in ("", root.epoch):
+            ago_s = self._holding.rules.documents.store_time() - root.began
+            logger.warning(
+                "store.new_epoch store=%s cause=%s ago_s=%.1f", self._loop.target.shown, root.cause or "unknown", ago_s
+            )
+            # Another server may have taken over, with other settings.
+            self._spawn_refresh()
+        self._recorded = root.epoch

@@ -1,0 +1,223 @@
+"""Acquiring a name. A grant is one swap of the name's document."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+from tenure.core.arguments import AcquireSpec
+from tenure.stores.rules import waiters
+from tenure.stores.rules.bodies import Event, Holder, NameBody, Waiter
+from tenure.stores.rules.documents import Blocked, Draft
+from tenure.stores.rules.leases import Hold, LeaseRules
+from tenure.stores.rules.names import EVERYBODY, GROWTH_MAX_BYTES, NAMES, check_room, holder, update
+from tenure.stores.rules.requests import EndTransactions, Rule
+
+# A grant that is confirmed later than this is given back. Its swap may have created a document that was used and swept meanwhile.
+CONFIRM_S: Final = 60.0
+# A waiter polls this long after a renewal is due, but leaves at least the other time between two polls.
+RENEWAL_LAG_S: Final = 0.03
+POLL_GAP_S: Final = 0.1
+
+
+class Refusal(NamedTuple):
+    """Why an attempt brought no lease, and after how many seconds the caller should try again.
+
+    Attributes:
+        why: ``"queue"``: a slot is free, but the first waiter has until the stamp ``turn`` to take it. ``"fenced"``: a slot is free,
+            but a former holder's transaction is still open. ``"again"``: the attempt decided nothing.
+    """
+
+    why: Literal["held", "queue", "grace", "fenced", "unsettled", "again"]
+    seconds: float = 0.0
+    turn: str = ""
+
+
+@dataclass(slots=True)
+class Acquisition:
+    """One caller's request for one name, through all its attempts.
+
+    Attributes:
+        client: the id by which a witness knows this process, or empty.
+        veto: may refuse a grant for which there is room.
+        tokens: when, and in which epoch, each token was chosen that an attempt may have written.
+        queued: an attempt may have joined the queue.
+    """
+
+    name: str
+    id: str
+    spec: AcquireSpec
+    client: str = ""
+    veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
+    tokens: dict[int, tuple[float, str]] = field(default_factory=dict)
+    queued: bool = False
+
+    @property
+    def node(self) -> str:
+        return self.spec.node_id.decode("utf-8", "replace")
+
+
+class GrantRules:
+    """The rules by which one process acquires names."""
+
+    def __init__(self, rules: LeaseRules) -> None:
+        self._rules = rules
+        self._documents = rules.documents
+        self._names = rules.names
+
+    def attempt(self, request: Acquisition, wait: bool) -> Rule[Hold | Refusal]:
+        """Try once. After the refusals ``"held"`` and ``"queue"``, the caller is in the queue if and only if ``wait`` is set."""
+        rules, clock = self._rules, self._documents.clock
+        if grace_s := (yield from rules.grace.left()):
+            return Refusal("grace", grace_s)
+        epoch = rules.grace.cleared
+        try:
+            done = yield from self._names.grow(request.name, functools.partial(self._grant, request, wait, epoch))
+        except Blocked:
+            return (yield from self._end_transactions(request.name))
+        if isinstance(entry := done.value, Refusal):
+            if entry.why == "unsettled":
+                yield from self._names.settle(request.name, done.body)
+                return Refusal("again")
+            if entry.why != "again":
+                request.tokens.clear()
+                request.queued = wait
+            return entry if done.epoch == epoch else Refusal("again")
+        if not self._stands(request, entry, done.epoch):
+            yield from self.withdraw(request)
+            return Refusal("again")
+        end = done.began + request.spec.lease_ms / 1000
+        hold = Hold(request.name, entry, clock(), end, rules.deadline(done, end), done.epoch)
+        if request.spec.wait_ms:
+            earlier = map(Event.parse, reversed(done.body.events))
+            hold.previous = next(
+                (each for each in earlier if each.slot == entry.slot and each.token != entry.token), None
+            )
+        return hold if clock() < hold.deadline else Refusal("again")
+
+    def withdraw(self, request: Acquisition) -> Rule[None]:
+        """Undo whatever the attempts of an acquisition have written."""
+
+        def edit(draft: Draft[NameBody]) -> None:
+            # A swap without an answer may still be in flight. It fails on the new version.
+            draft.force = True
+            waiters.leave(draft.body, lambda waiter: waiter.id == request.id)
+            if mine := holder(draft.body, request.id):
+                self._abandon(draft.body, mine)
+            waiters.call_next(self._documents, draft)
+
+        yield from self._names.change(request.name, edit)
+        request.tokens.clear()
+        request.queued = False
+
+    def next_poll_s(self, body: NameBody, gap_s: float = POLL_GAP_S) -> float:
+        """Seconds until a waiter should read a held name again: when a lease expires, or just after a renewal is due.
+
+        A waiter counts a lease from the moment at which it first saw the last renewal. The sooner it sees each one, the closer to the
+        lease's real end it can take over.
+        """
+        documents = self._documents
+        seconds = min(documents.left(each.stamp) for each in body.holders)
+        for each in body.holders:
+            if each.renew_every and not each.revoked:
+                age_s = documents.approximate_age(each.stamp.store, each.stamp.wall) + each.stamp.seconds
+                # If the renewal is overdue, the pauses double.
+                seconds = min(seconds, max(gap_s, abs(each.renew_every + RENEWAL_LAG_S - age_s)))
+        return seconds
+
+    def _end_transactions(self, name: str) -> Rule[Refusal]:
+        # An expired holder must be gone from the store first, or it could begin another fenced transaction.
+        former = (yield from self._names.tidied(name)).former
+        left = {each.token: self._documents.left(each.stamp) for each in former}
+        if expired := tuple(token for token, left_s in left.items() if left_s <= 0):
+            yield EndTransactions(NAMES + name, expired)
+        return Refusal("fenced", min((left_s for left_s in left.values() if left_s > 0), default=float("inf")))
+
+    def _stands(self, request: Acquisition, entry: Holder, epoch: str) -> bool:
+        """Whether a grant was written in time, and in the epoch whose grace period its caller had waited for."""
+        chosen_at, cleared = request.tokens.get(entry.token, (0.0, None))
+        return cleared == epoch and self._documents.clock() - chosen_at < CONFIRM_S
+
+    def _abandon(self, body: NameBody, entry: Holder) -> None:
+        self._names.drop(body, entry)
+        self._names.add_event(body, "released", entry, "abandoned")
+
+    def _grant(self, request: Acquisition, wait: bool, epoch: str | None, draft: Draft[NameBody]) -> Holder | Refusal:
+        body = draft.body
+        if draft.seen.epoch != epoch:
+            return Refusal("again")
+        self._names.tidy(body, spare=request.id)
+        if mine := holder(body, request.id):
+            # The answer to an earlier attempt was lost.
+            if self._stands(request, mine, draft.seen.epoch) and not mine.revoked:
+                return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))
+            self._abandon(body, mine)
+        refusal = self._refusal(request, draft) or (request.veto and request.veto(draft))
+        if refusal and wait:
+            request.queued = True
+            waiters.join(draft, Waiter(request.id, request.node, request.client))
+            return refusal
+        if body.unsettled and not refusal:
+            return Refusal("unsettled")
+        was_first = waiters.is_first(body, request.id)
+        waiters.leave(body, lambda waiter: waiter.id == request.id)
+        if refusal:
+            if was_first:
+                waiters.call_next(self._documents, draft)
+            return refusal
+        return self._add_holder(request, draft)
+
+    def _add_holder(self, request: Acquisition, draft: Draft[NameBody]) -> Holder:
+        documents, body, spec = self._documents, draft.body, request.spec
+        check_room(draft, GROWTH_MAX_BYTES)
+        taken = {each.slot for each in body.holders}
+        lease_s = spec.lease_ms / 1000
+        client = request.client if spec.free_early else ""
+        mine = Holder(
+            request.id,
+            token=documents.number_after(body.token),
+            slot=next(slot for slot in itertools.count() if slot not in taken),
+            node=request.node,
+            max_leaders=spec.max_leaders,
+            lease_time=lease_s,
+            since=documents.time_in(body),
+            stamp=documents.stamp(lease_s),
+            metadata=spec.metadata.decode(),
+            renew_every=round(self._rules.renew_every_s(spec, draft.seen.epoch), 3) if spec.auto_extend else 0.0,
+            client=client,
+            minimum=documents.stamp(spec.min_ms / 1000) if client and spec.min_ms else None,
+        )
+        request.tokens[mine.token] = (documents.clock(), draft.seen.epoch)
+        draft.fences, body.former = tuple(each.token for each in body.former), ()
+        body.token, body.epoch, body.claimed = mine.token, draft.seen.epoch, None
+        body.holders += (mine,)
+        self._names.add_event(body, "granted", mine)
+        self._names.count(body, mine, "started")
+        if body.candidates:
+            body.elected = mine.token
+        waiters.call_next(documents, draft)
+        # The next waiter must see the new lease now, to know when it ends.
+        waiters.wake_first(draft)
+        return mine
+
+    def _refusal(self, request: Acquisition, draft: Draft[NameBody]) -> Refusal | None:
+        body = draft.body
+        first = waiters.is_first(body, request.id)
+        if first:
+            # This shows that the first waiter is alive.
+            body.turn = None
+        if body.holders and len(body.holders) >= min(request.spec.max_leaders, *(e.max_leaders for e in body.holders)):
+            # The other waiters only take over if the first has died, so they may poll less often.
+            return Refusal("held", self.next_poll_s(body, POLL_GAP_S * (1 if first else 1 + 2 * len(body.holders))))
+        if first or not body.waiters:
+            return None
+        if body.turn is None:
+            waiters.call_next(self._documents, draft)
+        if body.turn is not None and (left_s := self._documents.left(body.turn)) > 0:
+            return Refusal("queue", left_s, body.turn.id)
+        # Waiters send no heartbeats, so more of them may be dead. Those that are alive join again.
+        body.waiters, body.turn, draft.wake = (), None, EVERYBODY
+        return None

@@ -1,0 +1,327 @@
+"""One process of the store simulation: its clocks and timers, the product's parts, and the programs that use them."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tenure.core.arguments import AcquireSpec
+from tenure.core.backend import Write
+from tenure.core.errors import CoordinationError, FencedError, Indeterminate, Unavailable, VersionConflictError
+from tenure.core.held_leases import HeldLeases
+from tenure.core.promises import Promises
+from tenure.core.values import Outcome
+from tenure.stores import lookup
+from tenure.stores.holding import DefaultTimeout, Holding, StoreLease
+from tenure.stores.monitor import Monitor
+from tenure.stores.rules.bodies import RecordBody
+from tenure.stores.rules.documents import Documents
+from tenure.stores.rules.grace import Grace
+from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.records import record_in
+from tenure.stores.rules.requests import Rule
+from tenure.stores.rules.sweep import sweep
+from tenure.stores.runner import StoreLoop
+from tenure.stores.sender import Job
+from tenure.stores.tasks import Task
+from tenure.stores.witness import free_names
+
+if TYPE_CHECKING:
+    from tests.stores.support_simulation import World
+
+START = 1_800_000_000.0
+# By name, the ``max_leaders`` that callers choose from.
+NAMES = {"one": (1,), "group": (1, 2, 2, 3)}
+BURST = 300
+
+Program = Generator[Any, Any, None]
+"""Yields seconds to sleep, or a task or a list of programs to wait for. It gets the task's value or error."""
+
+
+def unique(name: str, token: int) -> int:
+    """Two names may get the same token, but the checks need one number for each lease."""
+    return token * len(NAMES) + list(NAMES).index(name)
+
+
+def number_of(lease: StoreLease) -> int:
+    return unique(lease.shown, lease.token)
+
+
+@dataclass(slots=True)
+class Timer:
+    work: Callable[[], object]
+    cancelled: bool = False
+
+    def cancel(self) -> None:
+        self.cancelled = True
+
+
+class Loop(StoreLoop):
+    process: Process
+
+    def carry(self, jobs: list[Job]) -> None:
+        def finish(answers: list[Any]) -> None:
+            if not timeout.cancelled:
+                timeout.cancel()
+                self.finished(jobs, answers)
+
+        left_s = max(0.0, max(job.until for job in jobs) - self.clock())
+        timeout = self.process.call_later(left_s, finish, [Indeterminate("no answer in time")] * len(jobs))
+        self.process.world.send(self.process, [job.request for job in jobs], finish)
+
+    def listen(self) -> None:
+        self.listening = self.process.world.notifies
+
+    def _trim(self) -> None:
+        """There are no connections to close."""
+
+
+@dataclass
+class Waiter:
+    resume: Callable[[Any], object]
+    reads = False
+
+    def finish(self, value: Any, error: BaseException | None = None) -> bool:
+        assert error is None or isinstance(error, CoordinationError), error
+        self.resume(error or value)
+        return True
+
+
+class Process:
+    """``distance_s`` is added to each message's way. Its clock runs up to 0.5 % fast or slow."""
+
+    def __init__(self, world: World, name: str, distance_s: float, programs: int) -> None:
+        self.world, self.name, self.random = world, name, world.random
+        self.distance_s, self.programs = distance_s, programs
+        self.rate = self.random.uniform(0.995, 1.005)
+        self.wall_ahead = self.frozen_until = self.cut_off_until = 0.0
+        self.dead = False
+        self._assemble()
+
+    def _assemble(self) -> None:
+        world = self.world
+        target = lookup.find(f"memory:?max_connections={self.random.choice((2, 5, 5))}")
+        self.loop = loop = Loop(self, target)  # type: ignore[arg-type]
+        loop.process, loop.sender._batches = self, world.batches
+        loop.promised(Promises("simulation"))
+        self.documents = Documents(loop, 0.0, True)
+        self.rules = LeaseRules(self.documents, Grace(self.documents, world.grace_s), world.fences)
+        timeout_s = self.random.choice((1.0, 5.0)) if world.lossy else 5.0
+        self.holding = Holding(loop, HeldLeases(loop), self.rules, DefaultTimeout(timeout_s))
+        self.holding.client = f"client-{self.name}."
+        Monitor(self.holding)
+        loop.listeners = (self.holding.held,)
+
+    # As ``Timers``.
+
+    def clock(self) -> float:
+        return 1000 + self.world.now * self.rate
+
+    def wall(self) -> float:
+        return START + self.world.now + self.wall_ahead
+
+    def entropy(self, size: int) -> bytes:
+        return self.random.randbytes(size)
+
+    def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
+        def due() -> None:
+            if self.world.now < self.frozen_until:
+                self.world.at(self.frozen_until - self.world.now, due)
+            elif not (timer.cancelled or self.dead):
+                fn(*args)
+
+        timer = self.world.at(delay_s / self.rate + 1e-6, due)
+        return timer
+
+    def call_from_thread(self, fn: Callable[..., object], *args: object) -> None:
+        self.call_later(0.0, fn, *args)
+
+    # Programs.
+
+    def follow(self, program: Program, done: Callable[[], object] = lambda: None, value: Any = None) -> None:
+        try:
+            step = program.send(value)
+        except StopIteration:
+            done()
+            return
+        resume = functools.partial(self.call_later, 0.0, self.follow, program, done)
+        if isinstance(step, float):
+            self.call_later(step, self.follow, program, done)
+        elif isinstance(step, list):
+            running = list(step)
+
+            def one_done() -> None:
+                running.pop()
+                if not running:
+                    resume(None)
+
+            for each in step:
+                self.follow(each, one_done)
+        else:
+            self.loop.start(step, Waiter(resume))
+
+    def _call(
+        self, about: str, task: Task[Any], must_succeed: Callable[[], bool] = lambda: True
+    ) -> Generator[Any, Any, Any]:
+        """Wait for a task, and record its error if the world was healthy."""
+        world, began = self.world, self.world.now
+        got = yield task
+        if isinstance(got, CoordinationError) and began >= world.healthy_at:
+            if isinstance(got, (Unavailable, Indeterminate)) and not got.answered:
+                world.stuck.append(f"at {world.now:.2f} {about} reported an outage: {got}")
+            elif must_succeed():
+                world.stuck.append(f"at {world.now:.2f} {about} failed: {got}")
+        return got
+
+    def witness(self, dead: Process) -> None:
+        self.holding.spawn("witness", lambda _: free_names(self.rules, dead.holding.client), self.clock() + 60)
+
+    def operator(self) -> Program:
+        draw, world = self.random, self.world
+        while True:
+            yield draw.uniform(0.0, 1.0 if world.fault == "sweep" and not world.calm else 6.0)
+            if world.fault == "sweep":
+                yield Task(self.loop, "sweep", lambda _: sweep(self.rules), 1.0)
+            elif world.fault != "killed writer" or world.calm:
+                if world.fault == "store forgets" and not world.calm and draw.random() < 0.3:
+                    # The revoked holder may hear of nothing until the store has failed over.
+                    draw.choice(world.processes).cut_off_until = min(world.calm_at, world.now + 0.9)
+                    world.at(0.8, world.forget)
+                yield from self._call("a revocation", self._revocation(draw.choice(list(NAMES))))
+
+    def _revocation(self, name: str) -> Task[int]:
+        revocation, world = self.documents.new_id(), self.world
+        timeout_s = 1.0 if world.now < world.healthy_at else 5.0
+        return Task(
+            self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, world.force, revocation), timeout_s
+        )
+
+    def _acquire(self, spec: AcquireSpec) -> Generator[Any, Any, list[StoreLease]]:
+        world = self.world
+        numbers = [
+            world.history.call(self.name, "acquire", [name.decode()], max_leaders=spec.max_leaders)
+            for name in spec.names
+        ]
+        # A caller that does not wait may find a dead waiter or an open transaction in its way.
+        got = yield from self._call("an acquisition", self.holding.acquire(spec, self.holding.timeout_s), lambda: False)
+        if not isinstance(got, list):
+            return []
+        for number, lease in zip(numbers, got, strict=True):
+            world.history.returned(number, "ok", grants=[[lease.shown, lease.slot, number_of(lease)]])
+            world.told[number_of(lease)] = (lease.shown, world.now)
+            self._look(lease)
+        return got
+
+    def probe(self, name: str, wait_s: float) -> Program:
+        spec = AcquireSpec((name.encode(),), 3000, round(wait_s * 1000), NAMES[name][-1], 0, True, b"", b"probe", True)
+        for lease in (yield from self._acquire(spec)):
+            self.world.probes.remove(name)
+            lease.give_back()
+            yield self.holding.release(lease, Outcome.COMPLETED)
+
+    def program(self) -> Program:
+        draw, world = self.random, self.world
+        while True:
+            sweeps = world.fault == "sweep" and not world.calm
+            names = draw.choice((["one"], ["one"], ["one"], ["group"], ["group"], ["one", "group"]))
+            most, lease_ms = draw.choice(NAMES[names[0]]), draw.choice((1000, 1000, 8000) if world.lossy else (3000,))
+            wait_ms, min_ms = draw.choice((0, 20_000 if sweeps else 3000)), draw.choice((0, 0, 500))
+            renewed, early = draw.random() < 0.6 or not world.lossy, draw.random() < 0.8
+            spec = AcquireSpec(
+                tuple(map(str.encode, names)), lease_ms, wait_ms, most, min_ms, renewed, b"", b"p", early
+            )
+            began = world.now
+            leases = yield from self._acquire(spec)
+            if leases:
+                yield [self._work(lease, draw.randint(0, 1 if sweeps else 3), began) for lease in leases]
+            yield draw.uniform(0.0, 4.0 if sweeps else 0.5)
+
+    def _look(self, lease: StoreLease) -> None:
+        """As a thread of the application would, also while the I/O thread is frozen."""
+        left = 0.0 if lease.reason or self.dead else lease.deadline() - self.clock()
+        if not self.dead:
+            self.world.history.look(self.name, number_of(lease), left > 0, left)
+        if left > 0:
+            self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._look, lease))
+
+    def _work(self, lease: StoreLease, actions: int, asked_at: float) -> Program:
+        draw, world = self.random, self.world
+        if world.fault == "busy holder" and not world.calm:
+            yield from self._write_items(lease)
+        elif world.fault == "killed writer" and not world.calm and draw.random() < 0.6:
+            world.at(draw.uniform(0.1, 1.0), functools.partial(world.kill, self))
+            yield [self._write(lease, f"burst-{number}", lambda: False) for number in range(BURST)]
+        for _ in range(actions):
+            yield draw.uniform(0.0, 1.5)
+            if (action := draw.random()) < 0.2:
+                yield self.holding.extend(lease, draw.choice((500, 4000)))
+            elif action < 0.4 and world.fences:
+                self._fence(lease)
+            else:
+                keys = draw.choices("aab", k=draw.choice((1, 1, 3)))
+                yield [self._write_twice(lease, key) for key in keys]
+        if (
+            lease.over()
+            and lease.auto_extend
+            and asked_at >= world.healthy_at
+            and number_of(lease) not in world.revoked
+        ):
+            world.stuck.append(f"at {world.now:.2f} a healthy holder lost {lease.shown!r}: {lease.reason}")
+        lease.give_back()
+        if not world.calm and world.lossy and draw.random() < 0.15:
+            # As if it had died.
+            self.holding.held.remove(lease)
+        else:
+            yield from self._call("a release", self.holding.release(lease, Outcome.COMPLETED))
+
+    def _fence(self, lease: StoreLease) -> None:
+        """Begin a fenced transaction, which may outlast the lease or hang for ever."""
+        world = self.world
+
+        def aborted() -> None:
+            if not (lease.over() or self.dead or number_of(lease) in world.revoked):
+                world.wrong.append(f"at {world.now:.4f} a transaction of the live lease {lease.token} was aborted")
+
+        if not lease.over():
+            world.fence(lease.shown, lease.token, aborted)
+            if world.calm or self.random.random() < 0.7:
+                end = functools.partial(world.transactions.pop, (lease.shown, lease.token), None)
+                world.at(self.random.uniform(0.0, 1.0), end)
+
+    def _write_items(self, lease: StoreLease) -> Program:
+        """Long enough for a call with the default timeout to fail."""
+        until, number = self.world.now + 7.0, 0
+        while self.world.now < until and not lease.over():
+            number += 1
+            yield from self._write(lease, f"item-{lease.token}-{number}")
+
+    def _write_twice(self, lease: StoreLease, key: str) -> Program:
+        for _ in range(self.random.choice((1, 2))):
+            yield from self._write(lease, key)
+
+    def _write(self, lease: StoreLease, key: str, must_succeed: Callable[[], bool] = lambda: True) -> Program:
+        def read(task: Task[Any]) -> Rule[Any]:
+            return record_in((yield from self.documents.get(RecordBody, f"r/{key}")))
+
+        world, history, expected, key = self.world, self.world.history, None, f"{lease.shown}/{key}"
+        if len(key) == len(lease.shown) + 2 and self.random.random() < 0.3:
+            number = history.call(self.name, "get", [key])
+            found = yield Task(self.loop, "get", read, 1.0)
+            if not isinstance(found, CoordinationError):
+                expected = found.version if found else 0
+                history.returned(number, "ok", version=expected, value=found and found.value.decode())
+        value = self.documents.new_id()
+        number = history.call(self.name, "put", [key], value=value, expected=expected, token=number_of(lease))
+        timeout_s = self.holding.timeout_s if world.now < world.healthy_at else 5.0
+        task = self.holding.write(Write(key.encode(), value.encode(), lease, expected), timeout_s)
+        written = yield from self._call(
+            "a write",
+            task,
+            lambda: must_succeed() and expected is None and not lease.over() and number_of(lease) not in world.forced,
+        )
+        if not isinstance(written, CoordinationError):
+            history.returned(number, "ok", version=written.version)
+        elif isinstance(written, (FencedError, VersionConflictError, Unavailable)):
+            history.returned(number, "fail")
