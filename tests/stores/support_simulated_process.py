@@ -189,14 +189,9 @@ class Process:
                     # The revoked holder may hear of nothing until the store has failed over.
                     draw.choice(world.processes).cut_off_until = min(world.calm_at, world.now + 0.9)
                     world.at(0.8, world.forget)
-                yield from self._call("a revocation", self._revocation(draw.choice(list(NAMES))))
-
-    def _revocation(self, name: str) -> Task[int]:
-        revocation, world = self.documents.new_id(), self.world
-        timeout_s = 1.0 if world.now < world.healthy_at else 5.0
-        return Task(
-            self.loop, "revoke", lambda _: self.rules.revoke(name, None, None, world.force, revocation), timeout_s
-        )
+                timeout_s = 1.0 if world.now < world.healthy_at else 5.0
+                revocation = self.holding.revoke(draw.choice(list(NAMES)), None, None, world.force, timeout_s)
+                yield from self._call("a revocation", revocation)
 
     def _acquire(self, spec: AcquireSpec) -> Generator[Any, Any, list[StoreLease]]:
         world = self.world
@@ -291,10 +286,10 @@ class Process:
                 world.at(self.random.uniform(0.0, 1.0), end)
 
     def _write_items(self, lease: StoreLease) -> Program:
-        """Long enough for a call with the default timeout to fail."""
-        until, number = self.world.now + 7.0, 0
+        """Write one record per item, or one checkpoint again and again, for long enough for a call with the default timeout to fail."""
+        until, number, step = self.world.now + 7.0, 0, self.random.choice((0, 1, 1))
         while self.world.now < until and not lease.over():
-            number += 1
+            number += step
             yield from self._write(lease, f"item-{lease.token}-{number}")
 
     def _write_twice(self, lease: StoreLease, key: str) -> Program:

@@ -138,7 +138,8 @@ def test_further_write_of_a_record_is_one_request(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
-    lease, asked, loop = held(coordinator, lease_time=600), [], cast(StoreLoop, coordinator._backend.loop)
+    asked: list[str] = []
+    lease, loop = held(coordinator, lease_time=600), cast(StoreLoop, coordinator._backend.loop)
 
     def counted(jobs: list[Any]) -> None:
         asked.extend(job.request.key for job in jobs if not job.owner.background)

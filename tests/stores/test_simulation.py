@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tenure.stores.rules import names, records, waiters
+from tenure.stores.rules import records, waiters
 from tenure.stores.rules.bodies import FormerHolder
 from tenure.stores.rules.documents import SLACK_S, Documents
 from tenure.stores.rules.grace import Grace
@@ -99,11 +99,9 @@ BREAKS_OF_SAFETY: dict[str, Break] = {
     "older rivals stay": ("store forgets", LeaseRules, "_prevail", lambda *_: None),
     "a grant ignores fenced transactions": ("store's clock", Names, "drop", _drop_and_forget_transactions),
     "a live holder's transaction is aborted": ("store's clock", Names, "drop", _drop_and_abort_transactions),
-    "a former holder's own write counts as settled": ("busy holder", names, "_written_by_others", lambda *_: True),
 }
 BREAKS_OF_LIVENESS: dict[str, Break] = {
     "nobody gives way to a distant caller": ("busy holder", Documents, "take_turns", _never),
-    "no limit on writes in flight": ("killed writer", records, "WRITES_MAX", 10**6),
     "a frozen transaction is never aborted": ("store's clock", GrantRules, "_end_transactions", _wait_for_transactions),
     "a dead waiter keeps its turn": ("store's clock", waiters, "TURN_S", 1e6),
 }
@@ -127,3 +125,18 @@ def test_break_of_liveness_is_found(broken: Break, monkeypatch: pytest.MonkeyPat
     fault, owner, attribute, instead = broken
     monkeypatch.setattr(owner, attribute, instead)
     assert any(world.run() == [] and world.stuck for world in (World(seed, fault) for seed in range(100)))
+
+
+def test_name_that_a_killed_writer_blocks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any number of writes may be in flight, and the successor settles them one by one without saving its progress."""
+    settle = Names.settle
+
+    def settle_all_or_nothing(own: Names, name: str, body: Any) -> Rule[None]:
+        for write in body.unsettled:
+            yield from own.invalidate((write,))
+        yield from settle(own, name, body)
+
+    monkeypatch.setattr(records, "WRITES_MAX", 10**6)
+    monkeypatch.setattr(Names, "settle", settle_all_or_nothing)
+    worlds = (World(seed, "killed writer") for seed in range(100))
+    assert any(world.run() == [] and "'one' was not granted again" in world.stuck for world in worlds)

@@ -122,8 +122,7 @@ class StoreBackend(Backend):
         return self._holding.release(lease, outcome)
 
     def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Call[int]:
-        rule = functools.partial(self._rules.revoke, name.decode(), slot, token, force, self.documents.new_id())
-        return self.task(f"revoke {name.decode()!r}", lambda _: rule(), timeout_s)
+        return self._holding.revoke(name.decode(), slot, token, force, timeout_s)
 
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:
         return self.task(f"state of {name.decode()!r}", lambda _: self._views.state(name.decode()), timeout_s)

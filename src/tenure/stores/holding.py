@@ -342,6 +342,20 @@ class Holding:
         task.ended = ended
         return task
 
+    def revoke(self, name: str, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Task[int]:
+        revocation = self.loop.new_id()
+
+        def rule(task: Task[int]) -> Rule[int]:
+            done = yield from self.rules.revoke(name, slot, token, force, revocation)
+            if force:
+                # A holder that writes the same record again does not consult its lease first, so stop it now. If that takes too
+                # long, the revocation stands, and the next grant settles the rest.
+                task.instead = done.value
+                yield from self.rules.names.settle(name, done.body)
+            return done.value
+
+        return Task(self.loop, f"revoke {name!r}", rule, timeout_s)
+
     # Records.
 
     def write(self, write: Write, timeout_s: float) -> Task[Any]:

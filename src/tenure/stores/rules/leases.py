@@ -255,8 +255,10 @@ class LeaseRules:
 
     # Other processes.
 
-    def revoke(self, name: str, slot: int | None, token: int | None, force: bool, revocation: str) -> Rule[int]:
-        """End leases as an operator. The document keeps the id ``revocation``, so that a retry spares their successors."""
+    def revoke(
+        self, name: str, slot: int | None, token: int | None, force: bool, revocation: str
+    ) -> Rule[Changed[NameBody, int]]:
+        """End leases as an operator, and count them. The document keeps the id ``revocation``, so that a retry spares their successors."""
 
         def edit(draft: Draft[NameBody]) -> int:
             body = draft.body
@@ -277,11 +279,7 @@ class LeaseRules:
                 body.revocations, draft.wake = dict(revocations[-REVOCATIONS_KEPT:]), EVERYBODY
             return len(found)
 
-        done = yield from self.names.change(name, edit)
-        if force:
-            # A holder that writes the same record again does not consult its lease first.
-            yield from self.names.settle(name, done.body)
-        return done.value
+        return self.names.change(name, edit)
 
     def client_ended(self, name: str, client: str) -> Rule[int]:
         """Release the leases of a client whose process has died, and take it out of the queue. Returns the number of leases.
