@@ -13,6 +13,7 @@ import signal
 import pytest
 
 import pytest_tenure
+from tests.repeat_failures import pytest_pycollect_makeitem as pytest_pycollect_makeitem
 from tests.support_postgres import postgres as postgres
 
 # Options of tenure commands that this run was started with are not for the commands that the tests start.

@@ -1,24 +1,48 @@
-"""``pytest -p tests.repeat_failures``: when a run is over, repeats each test that failed, alone. A test that passes then is flaky.
+"""``pytest -p tests.repeat_failures``: at the end of a run, repeats each failed test that is marked ``timing``.
 
-Flaky tests are listed at the end with the seed of the run. Up to ``FLAKY_MAX`` of them do not fail the run.
+Such a test only checks a time limit, which a busy machine can exceed. If it passes when it runs alone, it is listed as
+flaky and does not fail the run. Every other failure is final, because a real race also passes on the second run.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
+from collections.abc import Generator
 from typing import Any
 
 import pytest
 
 FLAKY_MAX = 3
-REPEATED_MAX = 12
-"""After more failures than this nothing is repeated: something is broken."""
+"""If more timing tests than this fail, none is repeated."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Report a collection error for a test of an invariant that is marked ``timing``."""
+    made = yield
+    for item in made if isinstance(made, list) else [made]:
+        if isinstance(item, pytest.Item) and item.get_closest_marker("timing"):
+            codes = [code for mark in item.iter_markers("shows") for code in mark.args if re.fullmatch(r"I\d+", code)]
+            if codes:
+                raise collector.CollectError(
+                    f"{item.name} tests the invariant {codes[0]}, so it cannot be marked timing"
+                )
+    return made
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    report = yield
+    # pytest-xdist sends this attribute to the main process. A failure in a fixture is never a matter of timing.
+    report.repeatable = report.when == "call" and item.get_closest_marker("timing") is not None
+    return report
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # The process that reports: with pytest-xdist it waits until all workers have finished.
+    # Only in the main process, which waits until all pytest-xdist workers have finished.
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(RepeatFailures(config))
 
@@ -29,19 +53,21 @@ class RepeatFailures:
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         reporter: Any = self._config.pluginmanager.get_plugin("terminalreporter")
-        failed = dict.fromkeys(report.nodeid for kind in ("failed", "error") for report in reporter.stats.get(kind, ()))
-        if len(failed) > REPEATED_MAX:
+        stats = reporter.stats
+        repeatable = [report for report in stats.get("failed", ()) if getattr(report, "repeatable", False)]
+        if not repeatable or len(repeatable) > FLAKY_MAX:
             return
-        flaky = set()
-        for test in failed:
+        for report in repeatable:
             reporter.ensure_newline()
-            reporter.write(f"repeating {test} alone: ")
-            if self._passes_alone(test):
-                flaky.add(test)
-            reporter.write_line("passed" if test in flaky else "failed again")
-        if len(flaky) <= FLAKY_MAX:
-            _excuse(reporter.stats, flaky)
-            if len(flaky) == len(failed) and session.exitstatus == pytest.ExitCode.TESTS_FAILED:
+            reporter.write(f"repeating {report.nodeid} alone: ")
+            passed = self._passes_alone(report.nodeid)
+            reporter.write_line("passed" if passed else "failed again")
+            if passed:
+                stats["failed"].remove(report)
+                stats.setdefault("flaky", []).append(report)
+        if not stats["failed"]:
+            del stats["failed"]
+            if not stats.get("error") and session.exitstatus == pytest.ExitCode.TESTS_FAILED:
                 session.exitstatus = pytest.ExitCode.OK
 
     def _passes_alone(self, test: str) -> bool:
@@ -58,11 +84,3 @@ class RepeatFailures:
             terminalreporter.write_line(report.longreprtext)
         for report in flaky:
             terminalreporter.write_line(f"FLAKY PYTHONHASHSEED={seed} python -m pytest '{report.nodeid}'")
-
-
-def _excuse(stats: dict[str, list[Any]], flaky: set[str]) -> None:
-    """Count the reports of these tests as flaky instead of failed."""
-    for kind in ("failed", "error"):
-        reports = stats.pop(kind, [])
-        for report in reports:
-            stats.setdefault("flaky" if report.nodeid in flaky else kind, []).append(report)

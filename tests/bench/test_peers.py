@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from bench.group import running_echo, running_group
 from bench.peers import page, thin
 
@@ -12,6 +14,7 @@ ACQUIRE_IN_ECHOES_MAX = 9.0
 ROUNDS_MAX = 15
 
 
+@pytest.mark.timing
 def test_an_acquire_takes_a_few_echoes() -> None:
     """A ratio inside one round, never a time. Another user of the machine can spoil a round, but not all of them."""
     found = []

@@ -18,9 +18,11 @@ import tenure
 import tenure.types
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import PATIENCE_S, Call, Form, Work
-from tests.contract.support_leaks import Count, batches
+from tests.contract.support_leaks import WITHOUT_RAFT_CLIENTS, Count, batches
 from tests.core.test_interrupts import interrupted_at
 from tests.support import eventually
+
+pytestmark = WITHOUT_RAFT_CLIENTS
 
 # A blocking run takes at least this many instructions of ours.
 INSTRUCTIONS = 150

@@ -101,6 +101,7 @@ def interrupted_at(
         assert not interrupter.where or error is KeyboardInterrupt, f"the error was swallowed at {interrupter.where}"
     finally:
         sys.settrace(before)
+    assert sys.exc_info()[1] is None, f"an interrupt at {interrupter.where} would become the context of later errors"
     return interrupter.where
 
 

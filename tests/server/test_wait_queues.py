@@ -197,6 +197,7 @@ def test_draining_gives_back_all_and_stops_the_timers(bench: Bench) -> None:
 
 @pytest.mark.slow
 @pytest.mark.shows("G5")
+@pytest.mark.timing
 def test_a_connection_with_many_waiters_ends_at_a_cost_of_each(bench: Bench) -> None:
     """Not the square of their number: that took seconds."""
     bench.host.free_at[b"a"] = 1e9

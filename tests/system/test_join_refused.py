@@ -15,20 +15,28 @@ from tests.support import eventually
 from tests.support_cluster import NodeProcess, free_ports
 
 
-def join_two(one: dict[str, Any], other: dict[str, Any]) -> list[Any]:
-    """What the two calls raise."""
+def refusals(*pairs: tuple[dict[str, Any], dict[str, Any]]) -> list[Any]:
+    """For each pair of arguments, return what the first ``join`` raises while the second node keeps running.
+
+    If both calls waited, the first to give up would stop its node, and the other could only report it as unreachable.
+    """
+
+    async def refusal(own: dict[str, Any], peer: dict[str, Any]) -> None:
+        async with await tenure.aio.join(**peer, ephemeral=True, ready_timeout=0):
+            await tenure.aio.join(**own, ephemeral=True, ready_timeout=2.5)
 
     async def main() -> list[Any]:
-        joins = [tenure.aio.join(**each, ephemeral=True, ready_timeout=2.5) for each in (one, other)]
-        return list(await asyncio.gather(*joins, return_exceptions=True))
+        return list(await asyncio.gather(*(refusal(*pair) for pair in pairs), return_exceptions=True))
 
     return asyncio.run(main())
 
 
 def test_different_secrets() -> None:
-    a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
-    raised = join_two(
-        {"listen": a, "peers": b, "secret": "one secret"}, {"listen": b, "peers": a, "secret": "another secret"}
+    # The node with the lower address dials first, so test both orders.
+    a, b, c, d = sorted(f"127.0.0.1:{port}" for port in free_ports(4))
+    raised = refusals(
+        ({"listen": a, "peers": b, "secret": "one secret"}, {"listen": b, "peers": a, "secret": "another secret"}),
+        ({"listen": d, "peers": c, "secret": "one secret"}, {"listen": c, "peers": d, "secret": "another secret"}),
     )
     for error in raised:
         assert isinstance(error, tenure.errors.AuthenticationError), raised
@@ -37,17 +45,20 @@ def test_different_secrets() -> None:
 
 
 def test_different_members() -> None:
-    a, b, c = (f"127.0.0.1:{port}" for port in free_ports(3))
-    raised = join_two({"listen": a, "peers": [b]}, {"listen": b, "peers": [a, c]})
+    a, b, c, d, absent = (f"127.0.0.1:{port}" for port in free_ports(5))
+    raised = refusals(
+        ({"listen": a, "peers": [b]}, {"listen": b, "peers": [a, absent]}),
+        ({"listen": d, "peers": [c, absent]}, {"listen": c, "peers": [d]}),
+    )
     assert all("has the members" in str(error) for error in raised), raised
-    assert f"not reached: {c}" in str(raised[1])
+    assert f"not reached: {absent}" in str(raised[1])
 
 
 @pytest.mark.shows("H7")
 def test_a_node_that_others_know_by_another_name() -> None:
     first, second = free_ports(2)
     a, b = f"127.0.0.1:{first}", f"localhost:{second}"
-    raised = join_two({"listen": a, "peers": f"127.0.0.1:{second}"}, {"listen": b, "peers": a})
+    raised = refusals(({"listen": a, "peers": f"127.0.0.1:{second}"}, {"listen": b, "peers": a}))
     assert f"the node at 127.0.0.1:{second} says that it is {b}" in raised[0].detail
     assert "list each node under the address that it advertises" in raised[0].hint
 

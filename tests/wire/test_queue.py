@@ -182,6 +182,7 @@ def test_a_dropped_connection_that_goes_on_is_known_again() -> None:
     assert queue.take_all() is None
 
 
+@pytest.mark.timing
 def test_drops_cost_nothing_to_the_others() -> None:
     """2,000 connections end at once while the queue is full. A scan for each would take minutes."""
     queue = new_queue(queue_max=200_000)
