@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from tenure.cluster.server.holders import Holder
-
-_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+from tenure.core.holder_metrics import Holder, holder_lines, labels, metric_lines
 
 GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "has_quorum": ("has_quorum", "1 if this node knows that a majority answers the raft leader."),
@@ -40,63 +38,21 @@ MEMBER_GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "member_lag_entries": ("lag", "Log entries that the member does not have yet. Only the raft leader knows."),
 }
 
-NAME_GAUGES: Final[Mapping[str, str]] = {
-    "leading": "Processes that hold the name.",
-    "holder_since_timestamp_seconds": "When this holder got the name.",
-    "previous_holder_until_timestamp_seconds": "When the last lease of the name ended, whose it was, and why.",
-}
 
-
-def text(status: Mapping[str, Any], present: Mapping[str, list[Holder]], previous: Mapping[str, Holder]) -> str:
+def text(status: Mapping[str, Any], holders: Mapping[str, Sequence[Holder]], now: float) -> str:
     """Format a node's answer to STATUS, and the holders of the names to show."""
-    return "\n".join([*_lines(status), *_names(present, previous), ""])
-
-
-def _names(present: Mapping[str, list[Holder]], previous: Mapping[str, Holder]) -> Iterator[str]:
-    samples: tuple[Mapping[str, Any], ...] = (
-        {_labels(name=name): len(holders) for name, holders in present.items()},
-        {
-            _labels(name=name, slot=str(each.slot), holder=each.node_id): each.wall_s
-            for name in present
-            for each in present[name]
-        },
-        {_labels(name=name, holder=each.node_id, reason=each.reason): each.wall_s for name, each in previous.items()},
-    )
-    for (metric, says), values in zip(NAME_GAUGES.items(), samples, strict=True):
-        yield from _labelled(metric, "gauge", f"{says} Only the raft leader shows it.", values)
+    return "\n".join([*_lines(status), *holder_lines(holders, now), ""])
 
 
 def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     values = {**status, "is_leader": status["role"] == "leader"}
     for kind, metrics in (("gauge", GAUGES), ("counter", COUNTERS)):
         for metric, (key, says) in metrics.items():
-            if values.get(key) is not None:
-                yield from _head(metric, kind, says)
-                yield f"tenure_{metric} {_number(values[key])}"
+            yield from metric_lines(metric, kind, says, {"": values.get(key)})
     for metric, (key, says) in MEMBER_GAUGES.items():
-        yield from _labelled(
-            metric, "gauge", says, {_labels(member=each["node_id"]): each[key] for each in status["members"]}
-        )
-    refused = {_labels(limit=limit): count for limit, count in status["refused"].items()}
-    yield from _labelled("refused_total", "counter", "Requests that were refused because a limit was reached.", refused)
-
-
-def _labels(**values: str) -> str:
-    return ",".join(f'{label}="{value.translate(_ESCAPES)}"' for label, value in values.items())
-
-
-def _labelled(metric: str, kind: str, says: str, values: Mapping[str, Any]) -> Iterator[str]:
-    known = {labels: value for labels, value in values.items() if value is not None}
-    if known:
-        yield from _head(metric, kind, says)
-    for labels, value in known.items():
-        yield f"tenure_{metric}{{{labels}}} {_number(value)}"
-
-
-def _head(metric: str, kind: str, says: str) -> Iterator[str]:
-    yield f"# HELP tenure_{metric} {says}"
-    yield f"# TYPE tenure_{metric} {kind}"
-
-
-def _number(value: float) -> str:
-    return repr(value + 0)
+        members = {labels(member=each["node_id"]): each[key] for each in status["members"]}
+        yield from metric_lines(metric, "gauge", says, members)
+    refused = {labels(limit=limit): count for limit, count in status["refused"].items()}
+    yield from metric_lines(
+        "refused_total", "counter", "Requests that were refused because a limit was reached.", refused
+    )

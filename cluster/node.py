@@ -285,7 +285,7 @@ class Node:
         # A disk that hangs must not stop the node. So this is the free space at the last call.
         self._env.on_disk_thread(self._measure_disk, lambda error: None)
         status = {**self.server.status(), "disk_free_bytes": self._disk_free}
-        return metrics.text(status, self._holders.present(), self._holders.previous())
+        return metrics.text(status, self._holders.read(), self._env.wall())
 
     def has_caught_up(self) -> bool:
         """Whether this node counts in its raft group, and has once had everything that was committed since it started."""

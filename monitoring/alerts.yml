@@ -1,24 +1,139 @@
-# Alert rules for Prometheus. What to do about each: docs/monitoring.md, at the heading that `runbook` names.
-# severity "page": wake somebody. severity "ticket": the next working day is early enough.
-# Replace "nightly-.+" by the names of your scheduled jobs, in both places: they may be free, and must end. Other names must always be held.
+# Prometheus alert rules for elections on any backend, and for Raft nodes. On a store, the rules for nodes stay silent.
+# `runbook` names the section of docs/monitoring.md that says what to do.
+# Severity "page" should wake somebody. A "ticket" can wait until the next working day.
 groups:
-  - name: tenure
+  - name: tenure-elections
     rules:
-      - alert: TenureNoQuorum
-        expr: max by (job) (tenure_has_quorum) == 0 or absent(tenure_has_quorum)
-        for: 30s
-        labels: {severity: page}
-        annotations:
-          summary: The raft group has no majority. Nothing is granted or renewed.
-          runbook: docs/monitoring.md#tenurenoquorum
+      # Several dashboards or nodes may export the same name, so this takes the maximum and not the sum.
+      - record: name:tenure_leading:max
+        expr: max by (job, name) (tenure_leading)
+
+      # EDIT THIS: replace "nightly-.+" by the names that are held only while a run lasts.
+      # All other names are expected to have a holder at all times.
+      - record: name:tenure_leading:periodic
+        expr: name:tenure_leading:max{name=~"nightly-.+"}
+
+      # Events in your processes during the last 15 minutes. increase() ignores the first value of a series, so a
+      # series that is newer than that counts with its whole value.
+      - record: instance:tenure_elections:increase15m
+        expr: >-
+          increase(tenure_elections_total[15m]) and last_over_time(tenure_elections_total[1h] offset 15m)
+          or max_over_time(tenure_elections_total[15m]) unless last_over_time(tenure_elections_total[1h] offset 15m)
+
+      - record: instance:tenure_action_errors:increase15m
+        expr: >-
+          increase(tenure_action_errors_total[15m]) and last_over_time(tenure_action_errors_total[1h] offset 15m)
+          or max_over_time(tenure_action_errors_total[15m]) unless last_over_time(tenure_action_errors_total[1h] offset 15m)
+
+      - record: instance:tenure_nearly_over:increase15m
+        expr: >-
+          increase(tenure_nearly_over_total[15m]) and last_over_time(tenure_nearly_over_total[1h] offset 15m)
+          or max_over_time(tenure_nearly_over_total[15m]) unless last_over_time(tenure_nearly_over_total[1h] offset 15m)
+
+      - record: instance:tenure_lost:increase15m
+        expr: >-
+          increase(tenure_lost_total[15m]) and last_over_time(tenure_lost_total[1h] offset 15m)
+          or max_over_time(tenure_lost_total[15m]) unless last_over_time(tenure_lost_total[1h] offset 15m)
 
       - alert: TenureNobodyLeads
-        expr: sum by (job, name) (tenure_leading{name!~"nightly-.+"}) == 0
+        expr: name:tenure_leading:max == 0 unless name:tenure_leading:periodic
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Nobody holds {{ $labels.name }}.
+          summary: 'Nobody holds {{ $labels.name }}.'
           runbook: docs/monitoring.md#tenurenobodyleads
+
+      # A short run can begin and end between two scrapes, so this uses the time at which the last lease ended.
+      - alert: TenureNotAcquired
+        expr: >-
+          name:tenure_leading:periodic == 0
+          and last_over_time(name:tenure_leading:periodic[1d] offset 25h)
+          unless time() - max by (job, name) (max_over_time(tenure_previous_holder_until_timestamp_seconds[25h])) < 25 * 3600
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: 'Nobody has acquired {{ $labels.name }} for 25 hours.'
+          runbook: docs/monitoring.md#tenurenotacquired
+
+      - alert: TenureBackendDown
+        expr: >-
+          max by (job) (last_over_time(tenure_backend_up[1d])) unless max by (job) (tenure_backend_up) == 1
+          or absent(last_over_time(tenure_backend_up[1d]) or last_over_time(tenure_has_quorum[1d]))
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: 'The backend cannot grant leases, or Prometheus cannot reach the dashboard that watches it.'
+          runbook: docs/monitoring.md#tenurebackenddown
+
+      - alert: TenureBackendErrors
+        expr: sum by (job) (instance:tenure_elections:increase15m{result="unavailable"}) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: 'Attempts to acquire a lease failed because the backend was unavailable.'
+          runbook: docs/monitoring.md#tenurebackenderrors
+
+      # The first part uses the outcomes that the backend recorded. A periodic run also fails if its process dies.
+      # The second part uses the counters of your processes, which cover the names that are not listed.
+      - alert: TenureWorkFails
+        expr: >-
+          sum by (job, name) (
+            sum_over_time(tenure_recent_lease_ends{reason="failed"}[15m])
+            or sum_over_time(tenure_recent_lease_ends{reason=~"process_ended|expired"}[15m])
+            and on (job, name) name:tenure_leading:periodic
+          ) / sum by (job, name) (sum_over_time(tenure_recent_lease_ends[15m])) >= 0.25
+          or on (name)
+          sum by (job, name) (instance:tenure_action_errors:increase15m)
+          / sum by (job, name) (instance:tenure_elections:increase15m{result="elected"}) >= 0.25
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'At least a quarter of the recent runs of {{ or $labels.name $labels.job }} failed.'
+          runbook: docs/monitoring.md#tenureworkfails
+
+      # "for" is longer than the metric's window of ten minutes, so a short burst during a deployment does not fire.
+      - alert: TenureHolderChangesOften
+        expr: >-
+          max by (job, name) (sum without (reason) (tenure_recent_lease_ends))
+            / clamp_min(max_over_time(name:tenure_leading:max[15m]), 1) >= 3
+          unless name:tenure_leading:periodic
+        for: 20m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The holder of {{ $labels.name }} keeps changing.'
+          runbook: docs/monitoring.md#tenureholderchangesoften
+
+      - alert: TenureRunWithoutEnd
+        expr: >-
+          time() - min by (job, name) (tenure_holder_since_timestamp_seconds) > 6 * 3600
+          and name:tenure_leading:periodic
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.name }} has been running for more than 6 hours.'
+          runbook: docs/monitoring.md#tenurerunwithoutend
+
+      - alert: TenureRunNearsItsLease
+        expr: sum by (job, name) (instance:tenure_nearly_over:increase15m) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: 'A run of {{ or $labels.name $labels.job }} used more than 80 % of a lease that is not extended.'
+          runbook: docs/monitoring.md#tenurerunnearsitslease
+
+      - alert: TenureLeasesLost
+        expr: sum by (job, name, reason) (instance:tenure_lost:increase15m{reason!="revoked"}) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: 'A lease of {{ or $labels.name $labels.job }} ended while its work was running: {{ $labels.reason }}.'
+          runbook: docs/monitoring.md#tenureleaseslost
+
+  - name: tenure-raft
+    rules:
+      - alert: TenureNoQuorum
+        expr: max by (job) (last_over_time(tenure_has_quorum[1d])) unless max by (job) (tenure_has_quorum) == 1
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: 'The Raft group has no majority. Nothing is granted or renewed.'
+          runbook: docs/monitoring.md#tenurenoquorum
 
       - alert: TenureDiskNearlyFull
         expr: tenure_disk_free_bytes < 1e9
@@ -33,14 +148,14 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: The raft leader does not reach {{ $labels.member }}.
+          summary: The Raft leader does not reach {{ $labels.member }}.
           runbook: docs/monitoring.md#tenuremembergone
 
       - alert: TenureLeaderChangesOften
         expr: max by (job) (changes(tenure_raft_term[15m])) > 3
         labels: {severity: ticket}
         annotations:
-          summary: The raft group had {{ $value }} elections within 15 minutes.
+          summary: The Raft group had {{ $value }} elections within 15 minutes.
           runbook: docs/monitoring.md#tenureleaderchangesoften
 
       - alert: TenureDiskSlow
@@ -50,27 +165,3 @@ groups:
         annotations:
           summary: A write to the journal of {{ $labels.instance }} takes {{ $value | humanizeDuration }}.
           runbook: docs/monitoring.md#tenurediskslow
-
-      - alert: TenureRunWithoutEnd
-        expr: min_over_time(sum by (job, name) (tenure_leading{name=~"nightly-.+"})[6h:1m]) > 0 and sum by (job, name) (tenure_leading offset 6h) > 0
-        labels: {severity: ticket}
-        annotations:
-          summary: '{{ $labels.name }} has been running for more than 6 hours.'
-          runbook: docs/monitoring.md#tenurerunwithoutend
-
-      # The second half counts a series that began within the window. increase() does not see its first value.
-      - alert: TenureRunNearsItsLease
-        expr: increase(tenure_nearly_over_total[15m]) > 0 or (tenure_nearly_over_total unless tenure_nearly_over_total offset 15m) > 0
-        labels: {severity: ticket}
-        annotations:
-          summary: A run has used more than 80 % of its lease, which is not extended.
-          runbook: docs/monitoring.md#tenurerunnearsitslease
-
-      - alert: TenureLeasesLost
-        expr: >-
-          increase(tenure_lost_total{reason!="revoked"}[15m]) > 0
-          or (tenure_lost_total{reason!="revoked"} unless tenure_lost_total offset 15m) > 0
-        labels: {severity: ticket}
-        annotations:
-          summary: 'A process lost a lease under its work: {{ $labels.reason }}.'
-          runbook: docs/monitoring.md#tenureleaseslost

@@ -1,91 +1,290 @@
 # promtool test rules monitoring/alerts_test.yml
 rule_files: [alerts.yml]
-evaluation_interval: 30s
+evaluation_interval: 1m
 tests:
-  - name: a healthy group
-    interval: 30s
+  - name: a healthy store, with a leader that holds its name and old errors in a process
+    interval: 1m
     input_series:
-      - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 1x800}
-      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x800}
-      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 1x800}
-      - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 1x400 2x400}
-      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 5000000000x800}
-      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x800}
-      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x800}
-      # It runs for an hour, and again.
-      - {series: 'tenure_leading{job="tenure", instance="a", name="nightly-report"}', values: 1x120 0x100 1x120 0x100 1x120 0x240}
-      - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: 3x800}
-      - {series: 'tenure_lost_total{job="app", instance="w", reason="unreachable"}', values: 3x800}
-      - {series: 'tenure_lost_total{job="app", instance="w", reason="revoked"}', values: 0x790 1x10}
-    alert_rule_test: &silence
-      - {eval_time: 398m, alertname: TenureNoQuorum}
-      - {eval_time: 398m, alertname: TenureNobodyLeads}
-      - {eval_time: 398m, alertname: TenureDiskNearlyFull}
-      - {eval_time: 398m, alertname: TenureMemberGone}
-      - {eval_time: 398m, alertname: TenureLeaderChangesOften}
-      - {eval_time: 398m, alertname: TenureDiskSlow}
-      - {eval_time: 398m, alertname: TenureRunWithoutEnd}
-      - {eval_time: 398m, alertname: TenureRunNearsItsLease}
-      - {eval_time: 398m, alertname: TenureLeasesLost}
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x120}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x120}
+      - {series: 'tenure_holder_since_timestamp_seconds{job="web", instance="a", name="poll"}', values: 0x120}
+      - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x120}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 3x120}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: 3x100 stale 3x19}
+      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 3x120}
+      - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: 3x120}
+      - {series: 'tenure_lost_total{job="app", instance="w", reason="unreachable"}', values: 3x120}
+      - {series: 'tenure_lost_total{job="app", instance="w", reason="revoked"}', values: 0x110 1x10}
+    promql_expr_test:
+      - expr: &firing count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 116m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 120m
+        exp_samples: []
 
-  - name: every trouble at once
-    interval: 30s
+  - name: nobody leads, but a takeover within a minute is fine
+    interval: 1m
     input_series:
-      - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 0x800}
-      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x800}
-      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 0x800}
-      - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 0+1x800}
-      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 500000000x800}
-      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+10x800}
-      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+2x800}
-      - {series: 'tenure_leading{job="tenure", instance="a", name="poll"}', values: 0x800}
-      - {series: 'tenure_leading{job="tenure", instance="a", name="nightly-report"}', values: 1x800}
-      - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: _x790 1x10}
-      - {series: 'tenure_lost_total{job="app", instance="w", reason="expired"}', values: _x790 1x10}
-    alert_rule_test:
-      - eval_time: 398m
-        alertname: TenureNoQuorum
-        exp_alerts: [{exp_labels: {severity: page, job: tenure}, exp_annotations: {summary: The raft group has no majority. Nothing is granted or renewed., runbook: docs/monitoring.md#tenurenoquorum}}]
-      - eval_time: 398m
-        alertname: TenureNobodyLeads
-        exp_alerts: [{exp_labels: {severity: page, job: tenure, name: poll}, exp_annotations: {summary: Nobody holds poll., runbook: docs/monitoring.md#tenurenobodyleads}}]
-      - eval_time: 398m
-        alertname: TenureDiskNearlyFull
-        exp_alerts: [{exp_labels: {severity: page, job: tenure, instance: a}, exp_annotations: {summary: The disk of a has 476.8MiB left. A node with a full disk stops., runbook: docs/monitoring.md#tenuredisknearlyfull}}]
-      - eval_time: 398m
-        alertname: TenureMemberGone
-        exp_alerts: [{exp_labels: {severity: ticket, job: tenure, instance: a, member: b}, exp_annotations: {summary: The raft leader does not reach b., runbook: docs/monitoring.md#tenuremembergone}}]
-      - eval_time: 398m
-        alertname: TenureLeaderChangesOften
-        exp_alerts: [{exp_labels: {severity: ticket, job: tenure}, exp_annotations: {summary: The raft group had 30 elections within 15 minutes., runbook: docs/monitoring.md#tenureleaderchangesoften}}]
-      - eval_time: 398m
-        alertname: TenureDiskSlow
-        exp_alerts: [{exp_labels: {severity: ticket, job: tenure, instance: a}, exp_annotations: {summary: A write to the journal of a takes 200ms., runbook: docs/monitoring.md#tenurediskslow}}]
-      - eval_time: 398m
-        alertname: TenureRunWithoutEnd
-        exp_alerts: [{exp_labels: {severity: ticket, job: tenure, name: nightly-report}, exp_annotations: {summary: nightly-report has been running for more than 6 hours., runbook: docs/monitoring.md#tenurerunwithoutend}}]
-      - eval_time: 398m
-        alertname: TenureRunNearsItsLease
-        exp_alerts: [{exp_labels: {severity: ticket, job: app, instance: w}, exp_annotations: {summary: 'A run has used more than 80 % of its lease, which is not extended.', runbook: docs/monitoring.md#tenurerunnearsitslease}}]
-      - eval_time: 398m
-        alertname: TenureLeasesLost
-        exp_alerts: [{exp_labels: {severity: ticket, job: app, instance: w, reason: expired}, exp_annotations: {summary: 'A process lost a lease under its work: expired.', runbook: docs/monitoring.md#tenureleaseslost}}]
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x5 0 1x5 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureNobodyLeads", job="web", name="poll"}', value: 1}
 
-  - name: a disk hangs
-    interval: 30s
+  - name: the store is down, recovers, and then the dashboard disappears
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x4 0 1x3 0x9 1x9 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TenureBackendDown", job="web"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="TenureBackendDown", job="web"}', value: 1}
+
+  - name: one of two dashboards disappears
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_backend_up{job="web", instance="b"}', values: 1x5 stale}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="b", name="poll"}', values: 1x5 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: nothing is scraped
+    interval: 1m
+    input_series: []
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="TenureBackendDown"}', value: 1}
+
+  - name: errors in a new process that ends soon
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: _x30 1x1 stale}
+      - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: _x30 1x1 stale}
+      - {series: 'tenure_lost_total{job="app", instance="w", reason="expired"}', values: _x30 1x1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 29m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="TenureBackendErrors", job="app"}', value: 1}
+          - {labels: '{alertname="TenureRunNearsItsLease", job="app"}', value: 1}
+          - {labels: '{alertname="TenureLeasesLost", job="app", reason="expired"}', value: 1}
+      - expr: *firing
+        eval_time: 50m
+        exp_samples: []
+
+  - name: a restart is no error, but the first error after it is
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: 1x29 0x4 1x25}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 33m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="TenureBackendErrors", job="app"}', value: 1}
+
+  - name: a leader function keeps raising
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 0x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="failed"}', values: 8x60}
+      - {series: 'tenure_action_errors_total{job="app", instance="w", name="poll"}', values: 0+2x60}
+      - {series: 'tenure_elections_total{job="app", instance="w", name="poll", result="elected"}', values: 0+2x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="TenureNobodyLeads", job="web", name="poll"}', value: 1}
+          - {labels: '{alertname="TenureWorkFails", job="web", name="poll"}', value: 1}
+          - {labels: '{alertname="TenureHolderChangesOften", job="web", name="poll"}', value: 1}
+
+  - name: a callback of a latch raises long after its election
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 0x29 1x30}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 1x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 29m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="TenureWorkFails", job="app"}', value: 1}
+
+  - name: frequent short runs in turns, of which a few fail
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="completed"}', values: 7x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="failed"}', values: 1x60}
+      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 0+1x60}
+      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 0+8x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+
+  - name: a killed process fails a periodic run, but is an ordinary takeover for a leader
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="process_ended"}', values: _x10 1x9 stale}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="process_ended"}', values: _x10 1x9 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TenureWorkFails", job="web", name="nightly-report"}', value: 1}
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []
+
+  - name: a rolling deployment moves the leader many times
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="completed"}', values: 1+1x7 8x5 6 4 2 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 23m
+        exp_samples: []
+
+  - name: the leader is killed again and again
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="expired"}', values: 2x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="process_ended"}', values: 1x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="TenureHolderChangesOften", job="web", name="poll"}', value: 1}
+
+  - name: the holders of a group rarely change, and two dashboards report it
+    interval: 1m
+    input_series:
+      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 2x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="completed"}', values: 4x60}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="b", name="poll", reason="completed"}', values: 4x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+
+  - name: a healthy Raft group
+    interval: 1m
     input_series:
       - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 1x60}
-      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x20 6000x40}
-      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x20 36+30x39}
-    alert_rule_test:
-      - eval_time: 25m
-        alertname: TenureDiskSlow
-        exp_alerts: [{exp_labels: {severity: ticket, job: tenure, instance: a}, exp_annotations: {summary: A write to the journal of a takes +Inf., runbook: docs/monitoring.md#tenurediskslow}}]
+      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x60}
+      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 1x60}
+      - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 1x20 2x40}
+      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 5000000000x60}
+      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x60}
+      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: []
+
+  - name: a Raft group with every problem
+    interval: 1m
+    input_series:
+      - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 0x60}
+      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x60}
+      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 0x60}
+      - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 0+1x60}
+      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 500000000x60}
+      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+10x60}
+      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+2x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="TenureNoQuorum", job="tenure"}', value: 1}
+          - {labels: '{alertname="TenureDiskNearlyFull", job="tenure", instance="a"}', value: 1}
+          - {labels: '{alertname="TenureMemberGone", job="tenure", instance="a", member="b"}', value: 1}
+          - {labels: '{alertname="TenureLeaderChangesOften", job="tenure"}', value: 1}
+          - {labels: '{alertname="TenureDiskSlow", job="tenure", instance="a"}', value: 1}
+
+  - name: a disk hangs
+    interval: 1m
+    input_series:
+      - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 1x60}
+      - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x10 3000x40}
+      - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x10 63+60x39}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="TenureDiskSlow", job="tenure", instance="a"}', value: 1}
 
   - name: all nodes are gone
-    interval: 30s
-    input_series: []
+    interval: 1m
+    input_series:
+      - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 1x5 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TenureNoQuorum", job="tenure"}', value: 1}
+
+  - name: a summary names the name, or the job if the name is omitted
+    interval: 1m
+    input_series:
+      - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: 0 1x5}
+      - {series: 'tenure_nearly_over_total{job="app", instance="w", name="import"}', values: 0 1x5}
     alert_rule_test:
-      - eval_time: 5m
-        alertname: TenureNoQuorum
-        exp_alerts: [{exp_labels: {severity: page}, exp_annotations: {summary: The raft group has no majority. Nothing is granted or renewed., runbook: docs/monitoring.md#tenurenoquorum}}]
+      - eval_time: 3m
+        alertname: TenureRunNearsItsLease
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: app}
+            exp_annotations:
+              summary: A run of app used more than 80 % of a lease that is not extended.
+              runbook: docs/monitoring.md#tenurerunnearsitslease
+          - exp_labels: {severity: ticket, job: app, name: import}
+            exp_annotations:
+              summary: A run of import used more than 80 % of a lease that is not extended.
+              runbook: docs/monitoring.md#tenurerunnearsitslease

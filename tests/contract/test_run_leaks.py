@@ -22,12 +22,10 @@ from tests.contract.support_leaks import WITHOUT_RAFT_CLIENTS, Count, batches
 from tests.core.test_interrupts import interrupted_at
 from tests.support import eventually
 
-pytestmark = WITHOUT_RAFT_CLIENTS
-
 # A blocking run takes at least this many instructions of ours.
 INSTRUCTIONS = 150
 
-pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
+pytestmark = [*WITHOUT_RAFT_CLIENTS, pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)]
 
 
 class Broken(Exception):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import tenure
 from tenure.cluster import metrics
+from tenure.core.holder_metrics import NAME_GAUGES
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples, rows, typed
 from tests.docs.support_terminals import Reader
@@ -29,8 +30,13 @@ assert flush()
 
 def test_every_metric_of_a_node_is_on_the_page() -> None:
     documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Metrics of a node")))
-    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
+    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, "refused_total"}
     assert sorted(documented) == sorted(served)
+
+
+def test_every_metric_about_holders_is_documented() -> None:
+    documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Who leads a name")))
+    assert sorted(documented) == sorted([*NAME_GAUGES, "backend_up"])
 
 
 def test_the_node_of_the_page_shows_who_leads(tmp_path: Path) -> None:

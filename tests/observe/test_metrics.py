@@ -15,6 +15,7 @@ from tenure.observe.listeners import flush
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS, MemoryMetrics, PrometheusMetrics
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
+from tests.support import eventually
 
 pytestmark = pytest.mark.fast
 
@@ -80,7 +81,7 @@ def test_prometheus_shows_names_as_it_was_asked_to(names: Any, shown: str) -> No
     text = metrics.text().decode()
     assert f'tenure_runs_total{{name="{shown}",result="completed"}} 1.0' in text
     assert f'tenure_held_seconds_count{{name="{shown}"}} 1.0' in text
-    assert ("job" in text) == (shown == "job/7")
+    assert ("job/7" in text) == (shown == "job/7")
 
 
 @pytest.mark.parametrize("names", ["none", True, 7, [7], None])
@@ -93,6 +94,51 @@ def test_other_ways_to_show_names_are_refused(names: Any) -> None:
 def test_what_is_no_registry_is_refused(registry: Any) -> None:
     with pytest.raises(UsageError, match="registry is"):
         PrometheusMetrics(registry)
+
+
+@pytest.mark.parametrize(("names", "labels"), [("omit", ""), ({"job"}, 'name="job",')])
+def test_counters_for_alerts_start_at_zero(names: Any, labels: str) -> None:
+    text = PrometheusMetrics(prometheus_client.CollectorRegistry(), names=names).text().decode()
+    assert f'tenure_elections_total{{{labels}result="unavailable"}} 0.0' in text
+    assert f'tenure_lost_total{{{labels}reason="unreachable"}} 0.0' in text
+
+
+async def fail_async() -> None:
+    raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("form", ["blocking", "asyncio"])
+def test_latch_work_that_raises_is_a_failed_run(form: str) -> None:
+    metrics = MemoryMetrics()
+    with tenure.local() as coordinator:
+        runs = {
+            "blocking": lambda: tenure.LeaderLatch(coordinator, metrics=metrics).run("poll", lambda: 1 / 0),
+            "asyncio": lambda: asyncio.run(
+                tenure.aio.LeaderLatch(coordinator, metrics=metrics).run("poll", fail_async)
+            ),
+        }
+        with pytest.raises(ZeroDivisionError):
+            runs[form]()
+        assert [period.reason for period in coordinator.lease_history("poll")] == ["failed"]
+    assert flush(20)
+    assert metrics.counted("runs") == metrics.counted("runs", result="failed") == metrics.counted("action_errors") == 1
+
+
+def test_latch_callback_that_raises_is_counted_while_the_latch_leads() -> None:
+    metrics = MemoryMetrics()
+
+    async def main() -> None:
+        async with tenure.aio.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, metrics=metrics) as latch:
+            await latch.start("asyncio")
+            await asyncio.to_thread(eventually, lambda: metrics.counted("action_errors", name="asyncio") == 1, 20.0)
+            assert latch.is_leader
+
+    with tenure.local() as coordinator:
+        asyncio.run(main())
+        with tenure.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, metrics=metrics) as latch:
+            latch.start("blocking")
+            eventually(lambda: metrics.counted("action_errors", name="blocking") == 1, 20.0)
+            assert latch.is_leader
 
 
 def test_every_metric_has_its_labels_named() -> None:

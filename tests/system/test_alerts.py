@@ -23,6 +23,7 @@ import pytest
 import tenure
 import tenure.observe
 from tenure.cluster import metrics
+from tenure.core.holder_metrics import NAME_GAUGES
 from tenure.core.jobs.registry import About
 from tenure.core.jobs.runs import encode
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
@@ -37,7 +38,7 @@ RULES, JOB_RULES = "monitoring/alerts.yml", "monitoring/job_alerts.yml"
 NODES, PAGE = typed("docs/monitoring.md", "10.0.0.1:9101"), typed("docs/monitoring.md", "tenure-jobs")
 DASHBOARD = json.loads(read("monitoring/dashboard.json"))
 EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
-QUERIES = [query.replace("$job", "tenure") for query in EXPRESSIONS if "$page" not in query]
+QUERIES = [re.sub(r"\$job|\$names", "tenure", query) for query in EXPRESSIONS if re.search(r"\$job|\$names", query)]
 JOB_QUERIES = [query.replace("$page", "tenure-jobs") for query in EXPRESSIONS if "$page" in query]
 
 SLOW_SYNC = """
@@ -60,7 +61,7 @@ def needs(program: str, package: str = "prometheus") -> str:
 
 def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
     rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
-    assert len(rules) == 16
+    assert len(rules) == 21
     for name, rule in rules:
         page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
         assert anchor == name.lower()
@@ -70,7 +71,7 @@ def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
-    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *metrics.NAME_GAUGES, "refused_total"}
+    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *NAME_GAUGES, "refused_total", "backend_up"}
     served |= {f"{name}_total" for name in COUNTERS} | {
         f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")
     }
@@ -81,14 +82,17 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE))
     served |= of_jobs
     rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(JOB_RULES), re.MULTILINE)
-    used = set(re.findall(r"\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
+    used = set(re.findall(r"(?<!:)\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
     assert len(used) > 10
     assert used <= served
 
 
 @pytest.mark.parametrize(
     "command",
-    [["check", "rules", "alerts.yml", "job_alerts.yml"], ["test", "rules", "alerts_test.yml", "job_alerts_test.yml"]],
+    [
+        ["check", "rules", "alerts.yml", "job_alerts.yml"],
+        ["test", "rules", "alerts_test.yml", "alerts_slow_test.yml", "job_alerts_test.yml"],
+    ],
 )
 def test_promtool_accepts_the_rules(command: list[str]) -> None:
     result = subprocess.run(
@@ -193,6 +197,7 @@ def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_
         prometheus(tmp_path, list(group.metrics.values())) as server,
     ):
         with tenure.connect(group.endpoints) as coordinator:
+            tenure.LeaderElector(coordinator).run_if_leader("nightly-report", int)
             assert coordinator.acquire("poll", lease_time=300) is not None
         # Nothing was refused.
         queries = [query for query in QUERIES if "refused" not in query]
@@ -215,7 +220,7 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
     compiler = [needs("cc", "gcc"), "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)]
     subprocess.run(compiler, input=SLOW_SYNC, text=True, timeout=60, check=True)
     # The six hours of a run without an end pass in two seconds.
-    rules = read(RULES).replace("[6h:1m]", "[2s:1s]").replace("offset 6h", "offset 2s")
+    rules = read(RULES).replace("6 * 3600", "2")
     group = MeteredGroup(tmp_path, 1, "nightly-report")
     (node,) = group.nodes
     over = threading.Event()

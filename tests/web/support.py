@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -18,12 +18,12 @@ VIEWER, ADMIN = ("viewer", "look"), ("admin", "may act")
 
 
 @contextmanager
-def serving(coordinator: tenure.Coordinator, prefix: str = "") -> Iterator[str]:
+def serving(coordinator: tenure.Coordinator, prefix: str = "", metrics_names: Iterable[str] = ()) -> Iterator[str]:
     """The application of ``coordinator``; yields its address. With a ``prefix``, FastAPI mounts it there."""
     from tenure.web import app
 
     port = free_ports(1)[0]
-    web = app(coordinator, viewer_password=VIEWER[1], admin_password=ADMIN[1])
+    web = app(coordinator, viewer_password=VIEWER[1], admin_password=ADMIN[1], metrics_names=metrics_names)
     if prefix:
         web, mounted = pytest.importorskip("fastapi").FastAPI(), web
         web.mount(prefix, mounted)

@@ -184,7 +184,9 @@ def test_an_outage_is_an_answer() -> None:
         failed = httpx.get(f"{url}/api/leases", auth=VIEWER)
         assert failed.status_code == 503
         assert failed.json()["applied"] == "no"
-        assert "\ntenure_jobs_readable 0\n" in httpx.get(f"{url}/metrics", auth=VIEWER, timeout=30).text
+        metrics = httpx.get(f"{url}/metrics", auth=VIEWER, timeout=30).text
+        assert "\ntenure_jobs_readable 0\n" in metrics
+        assert "\ntenure_backend_up 0\n" in metrics
         eventually(lambda: httpx.get(f"{url}/healthz").status_code == 200, 5.0)
 
 

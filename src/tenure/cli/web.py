@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from tenure.cli.options import CLIENT, Option, Parser, open_coordinator
+from tenure.cli.options import CLIENT, Option, Parser, name_list, open_coordinator
 from tenure.cli.output import BackgroundWriter
 from tenure.core.runtime.address import Address
 from tenure.web.application import app
@@ -43,6 +43,13 @@ def declare(parser: Parser) -> None:
                 metavar="TEXT",
             ),
             Option("--insecure", "let everybody look without a password", named="TENURE_WEB_INSECURE"),
+            Option(
+                "--metrics-names",
+                "names whose holders /metrics shows, separated by commas",
+                name_list,
+                (),
+                metavar="LIST",
+            ),
         )
     )
 
@@ -54,6 +61,7 @@ def execute(args: argparse.Namespace) -> int:
             viewer_password=args.viewer_password,
             admin_password=args.admin_password,
             insecure=args.insecure,
+            metrics_names=args.metrics_names,
         )
         BackgroundWriter("stdout").write(f"tenure: the page is http://{args.listen}\n")
         serve(page, args.listen, args.log_level)

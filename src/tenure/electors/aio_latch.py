@@ -77,6 +77,8 @@ class AsyncLeaderLatch(AsyncState):
         self._waiting: set[asyncio.Future[None]] = set()
         # The lease of the running callback.
         self._calling: AsyncLease | None = None
+        # The current or most recent period of leadership.
+        self._run: Run[None] = Run("")
 
     def for_tenant(self, tenant_id: str) -> AsyncLeaderLatch:
         """Return a latch for one tenant's names. See ``LeaderElector.for_tenant``. Raises UsageError once this latch is started."""
@@ -127,6 +129,13 @@ class AsyncLeaderLatch(AsyncState):
             nonlocal ended
             if not lease.lost.is_set() and not self._closing:
                 ended = done
+                error = (
+                    RuntimeError("the work was cancelled, but not by the latch")
+                    if done.cancelled()
+                    else done.exception()
+                )
+                if error is not None:
+                    self._run.failed(error)
                 self.begin_close()
             elif not done.cancelled() and (error := done.exception()) is not None:
                 log.warning("latch.work_interrupted name=%s token=%d error=%r", lease.name, lease.token, error)
@@ -297,6 +306,7 @@ class AsyncLeaderLatch(AsyncState):
         return {**request, "wait_time": WAIT_S, "auto_extend": True}
 
     async def _hold(self, run: Run[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
+        self._run = run
         run.granted(lease)
         try:
             if not self._closing and run.may_begin():
@@ -347,6 +357,7 @@ class AsyncLeaderLatch(AsyncState):
         except (Exception, asyncio.CancelledError) as error:
             if given_up is None or isinstance(error, Exception):
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
+                self._run.callback_raised(error)
         if given_up is not None:
             raise given_up
 

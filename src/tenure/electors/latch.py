@@ -59,7 +59,7 @@ class LeaderLatch(BlockingState):
         options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and ``free_early`` are used.
             A latch waits without limit. Without options, the lease time is 10 s.
         on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
-            waits for it. Its exceptions are logged.
+            waits for it. Its exceptions are logged and reported to listeners, and the latch keeps leading.
         on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when
             it has returned.
         listeners, history, metrics: as for electors. Each time of leading is one run.
@@ -155,6 +155,8 @@ class LeaderLatch(BlockingState):
 
         def end(done: Future[T]) -> None:
             ended.append(done)
+            if self._inner is not None and isinstance(error := done.exception(), Exception):
+                self._inner._run.failed(error)
             self._begin_close()
 
         def call(lease: Lease) -> None:
@@ -270,9 +272,11 @@ class LeaderLatch(BlockingState):
             try:
                 with ending_children():
                     within.run(callback, lease.for_threads())
-            except BaseException:
+            except BaseException as error:
                 # SystemExit, too: it would only end this thread.
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
+                if self._inner is not None:
+                    self._inner._run.callback_raised(error)
             finally:
                 self._calling = 0
 

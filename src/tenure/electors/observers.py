@@ -87,13 +87,18 @@ class RunReport:
             self._disarm()
         event = self._now(outcome=outcome, warnings=lease.warnings)
         if isinstance(error, Exception):
-            self._listeners.notify("on_action_failed", replace(event, reason=type(error).__qualname__, error=error))
+            self.raised(error, event)
         if lost:
             event = replace(event, **_loss(lease))
             self._end("on_lost", event)
         else:
             self._end("on_released", replace(event, reason=outcome))
         self._listeners.notify("on_ended", replace(event, error=error))
+
+    def raised(self, error: Exception, event: ElectionEvent | None = None) -> None:
+        """The action or a latch's callback raised ``error``."""
+        event = replace(event or self._now(), reason=type(error).__qualname__, error=error)
+        self._listeners.notify("on_action_failed", event)
 
     def unled_ended(self, error: BaseException | None) -> None:
         self._listeners.notify("on_ended", self._now(outcome="unled", error=error))

@@ -92,6 +92,11 @@ class Run(Generic[T]):
     def failed(self, error: BaseException) -> None:
         self.error = error
 
+    def callback_raised(self, error: BaseException) -> None:
+        """A latch's callback raised ``error``. The latch keeps leading, so the outcome does not change."""
+        if self._report is not None and isinstance(error, Exception):
+            self._report.raised(error)
+
     def gave_up(self, error: BaseException) -> None:
         """The caller was cancelled. Only the first cancellation counts."""
         if self.given_up is None:

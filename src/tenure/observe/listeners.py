@@ -77,7 +77,10 @@ class ElectionListener:
         """
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        """The action raised ``error``. ``reason`` is the type of the exception. ``on_released`` or ``on_lost`` is called, too."""
+        """The action, or the work or a callback of a latch, raised ``error``. ``reason`` is the type of the exception.
+
+        ``on_released`` or ``on_lost`` is called, too, when the lease ends.
+        """
 
     def on_ended(self, event: ElectionEvent) -> None:
         """The work has ended. This is the last event after ``on_elected`` or ``on_unled``, also if the lease was lost long before.

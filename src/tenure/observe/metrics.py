@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, Literal, get_args
 
-from tenure.core.errors import UsageError
+from tenure.core.errors import LossReason, UsageError
 from tenure.core.runtime.extras import extra
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 
@@ -23,6 +23,7 @@ COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         ("name", "reason"),
         "Leases that were lost, by LossReason.",
     ),
+    "action_errors": (("name",), "Exceptions raised by actions, and by the work and the callbacks of latches."),
     "nearly_over": (("name",), "Warnings that a lease without auto_extend had passed 80 % of its time under its work."),
     "unled": (("name",), "Runs without a lease, by failure_mode run_anyway."),
     "listener_errors": (("name",), "Calls of listeners that raised."),
@@ -80,6 +81,9 @@ class Metrics(ElectionListener, ABC):
 
     def on_unled(self, event: ElectionEvent) -> None:
         self.count("unled", {"name": event.name}, 1)
+
+    def on_action_failed(self, event: ElectionEvent) -> None:
+        self.count("action_errors", {"name": event.name}, 1)
 
     def on_ended(self, event: ElectionEvent) -> None:
         if event.outcome == "unled":
@@ -186,6 +190,12 @@ class LabelPolicy:
         else:
             raise UsageError(f"names={names!r} is not known", 'give "omit", "hash", "all" or a collection of names')
 
+    def known(self) -> Collection[str]:
+        """One name for each value of the label that is known in advance."""
+        if isinstance(self._names, frozenset):
+            return [*self._names, OTHER]
+        return [OTHER] if self._names == "omit" else []
+
     def kept(self, labels: tuple[str, ...]) -> tuple[str, ...]:
         """Those of a metric's labels that are shown."""
         return labels if self._names != "omit" else tuple(label for label in labels if label != "name")
@@ -237,6 +247,14 @@ class PrometheusMetrics(Metrics):
             )
             for metric, (labels, says) in HISTOGRAMS.items()
         }
+        # The counters that alerts use start at 0. Otherwise Prometheus could not tell the first error after a restart
+        # from the one before it.
+        for name in self._labels.known():
+            self.count("action_errors", {"name": name}, 0)
+            self.count("nearly_over", {"name": name}, 0)
+            self.count("elections", {"name": name, "result": "unavailable"}, 0)
+            for reason in LossReason:
+                self.count("lost", {"name": name, "reason": reason.value}, 0)
 
     def count(self, metric: str, labels: Mapping[str, str], amount: int) -> None:
         shown = self._labels.shown(labels)

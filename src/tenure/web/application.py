@@ -7,17 +7,18 @@ import base64
 import contextlib
 import hmac
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias
 
 from tenure.cli.output import plain
-from tenure.core.arguments import flag
+from tenure.core import arguments
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.answers import details, gauges, overview
+from tenure.web.holders import backend_gauges
 from tenure.web.snapshots import Snapshots
 from tenure.web.words import without_passwords
 
@@ -56,6 +57,7 @@ def app(
     viewer_password: str | None = None,
     admin_password: str | None = None,
     insecure: bool = False,
+    metrics_names: Iterable[str] = (),
 ) -> Starlette:
     """An ASGI application. Serve it alone, or mount it: ``app.mount("/tenure", tenure.web.app(coordinator, …))``.
 
@@ -67,23 +69,29 @@ def app(
         viewer_password: for who may look. None: only the admin may.
         admin_password: for who may also steer jobs, revoke, drain and transfer. None: nobody may.
         insecure: let everybody look without a password.
+        metrics_names: the names whose holders ``/metrics`` shows.
 
     Raises:
-        UsageError: no password, and not ``insecure``.
+        UsageError: there is no password and ``insecure`` is not set, or a name is not valid.
     """
-    if not (flag(insecure, "insecure") or viewer_password or admin_password):
+    if not (arguments.flag(insecure, "insecure") or viewer_password or admin_password):
         hint = "give viewer_password or admin_password, or insecure=True to let everybody look"
         raise UsageError("the web application has no password", hint)
-    web = _Application(coordinator.aio, {"viewer": viewer_password, "admin": admin_password}, insecure)
+    names = [metrics_names] if isinstance(metrics_names, str) else list(metrics_names)
+    for name in names:
+        arguments.name(name, "a name in metrics_names")
+    web = _Application(coordinator.aio, {"viewer": viewer_password, "admin": admin_password}, insecure, names)
     return Starlette(routes=web.routes(), exception_handlers={CoordinationError: _failed})
 
 
 class _Application:
-    def __init__(self, coordinator: AsyncCoordinator, passwords: dict[Role, str | None], insecure: bool) -> None:
+    def __init__(
+        self, coordinator: AsyncCoordinator, passwords: dict[Role, str | None], insecure: bool, names: Sequence[str]
+    ) -> None:
         self._coordinator = coordinator
         self._passwords = passwords
         self._insecure = insecure
-        self._snapshots = Snapshots(coordinator)
+        self._snapshots = Snapshots(coordinator, names)
 
     def routes(self) -> list[Route]:
         look, act = self._for("viewer"), self._for("admin")
@@ -189,6 +197,18 @@ class _Application:
                 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
         except ImportError as error:
             raise HTTPException(501, str(error)) from None
+        gauge_texts = await asyncio.gather(self._job_gauges(), self._backend_gauges())
+        body = generate_latest() + "".join(gauge_texts).encode(errors="replace")
+        return Response(body, media_type=CONTENT_TYPE_LATEST)
+
+    async def _backend_gauges(self) -> str:
+        try:
+            ready, holders = await asyncio.gather(self._snapshots.ready.get(), self._snapshots.holders.get())
+        except CoordinationError:
+            return backend_gauges(False, {})
+        return backend_gauges(ready, holders)
+
+    async def _job_gauges(self) -> str:
         picture, found = self._snapshots.jobs, None
         # In an outage, the metrics of this process matter most.
         with contextlib.suppress(CoordinationError):
@@ -196,8 +216,7 @@ class _Application:
                 found = await asyncio.wait_for(picture.get(), TIMEOUT_S)
             except asyncio.TimeoutError:
                 found = picture.last if picture.age_s() < SCRAPED_AGE_S else None
-        of_jobs = gauges(None if found is None else found[1])
-        return Response(generate_latest() + of_jobs.encode(errors="replace"), media_type=CONTENT_TYPE_LATEST)
+        return gauges(None if found is None else found[1])
 
     async def _name(self, request: Request) -> Response:
         """One name: who holds it, who held it, who waits, who are its candidates."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.values import ClusterStatus, LeaseInfo
+from tenure.web.holders import read_holders
 from tenure.web.jobs import Job, judge
 from tenure.web.reader import Reader
 
@@ -65,16 +66,18 @@ class Snapshots:
     Attributes:
         leases: every live lease, by name and slot.
         jobs: all jobs and schedules, and the time that they were judged for.
-        ready: whether a store answers.
+        holders: the current and former holders of each of ``names``.
+        ready: whether the backend can grant leases.
     """
 
-    def __init__(self, coordinator: AsyncCoordinator) -> None:
+    def __init__(self, coordinator: AsyncCoordinator, names: Sequence[str] = ()) -> None:
         self._coordinator = coordinator
         self._reader: Reader | None = None
         self._status = _Picture(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self.ready = _Picture(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
         self.jobs = _Picture(coordinator, self._read_jobs, SHARE)
         self.leases = _Picture(coordinator, self._list, SHARE)
+        self.holders = _Picture(coordinator, lambda: read_holders(coordinator, names), SHARE)
 
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
         """None on a store."""

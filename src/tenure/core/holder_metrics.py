@@ -1,0 +1,65 @@
+"""Prometheus metrics about the holders of selected names. Raft nodes and the dashboard export the same ones.
+
+They are gauges that are computed from the backend's state. So they need no instrumentation in the workers, and they do
+not depend on how many processes export them or on when those processes started.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+# A store keeps the events of about this many leases for each name, and deletes them after this much idle time.
+RECENT_MAX: Final = 8
+RECENT_S: Final = 600.0
+
+NAME_GAUGES: Final[Mapping[str, str]] = {
+    "leading": "Number of processes that hold the name.",
+    "holder_since_timestamp_seconds": "When this holder acquired the name.",
+    "previous_holder_until_timestamp_seconds": "When the last lease of the name ended, who held it, and why it ended.",
+    "recent_lease_ends": f"Leases of the name that ended in the last ten minutes, by reason. At most {RECENT_MAX}.",
+}
+_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
+
+class Holder(NamedTuple):
+    """``wall_s`` is when the lease began, or when it ended if there is a ``reason``. It is None if that is unknown."""
+
+    node_id: str
+    slot: int
+    token: int
+    wall_s: float | None
+    reason: str = ""
+
+
+def holder_lines(holders: Mapping[str, Sequence[Holder]], now: float) -> Iterator[str]:
+    """Format the current and former holders of each name. Former holders are in the order in which their leases ended."""
+    leading, since, previous, ends = samples = [dict[str, Any]() for _ in NAME_GAUGES]
+    for name, known in holders.items():
+        current = [each for each in known if not each.reason]
+        former = [each for each in known if each.reason][-RECENT_MAX:]
+        leading[labels(name=name)] = len(current)
+        for each in current:
+            since[labels(name=name, slot=str(each.slot), holder=each.node_id)] = each.wall_s
+        for each in former[-1:]:
+            previous[labels(name=name, holder=each.node_id, reason=each.reason)] = each.wall_s
+        recent = [each for each in former if each.wall_s is not None and now - each.wall_s < RECENT_S]
+        ends.update(Counter(labels(name=name, reason=each.reason) for each in recent))
+    for (metric, meaning), values in zip(NAME_GAUGES.items(), samples, strict=True):
+        yield from metric_lines(metric, "gauge", meaning, values)
+
+
+def labels(**values: str) -> str:
+    return "{" + ",".join(f'{label}="{value.translate(_ESCAPES)}"' for label, value in values.items()) + "}"
+
+
+def metric_lines(metric: str, kind: str, meaning: str, values: Mapping[str, float | None]) -> Iterator[str]:
+    """Format one metric. The keys of ``values`` are results of ``labels``, or empty. Unknown values are skipped."""
+    known = {key: value for key, value in values.items() if value is not None}
+    if known:
+        yield f"# HELP tenure_{metric} {meaning}"
+        yield f"# TYPE tenure_{metric} {kind}"
+    for key, value in known.items():
+        # Adding 0 turns a bool into a number.
+        yield f"tenure_{metric}{key} {value + 0!r}"
