@@ -12,13 +12,18 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from bench.delay import DelayProxy, delayed, measured_round_trip_s
 from bench.peers import install, page
 from bench.peers.page import GROUPS, PARTS, About, Group, Results, server_of
 from bench.peers.servers import SYSTEMS, Leader, version
+from bench.peers.users import WARM_UP_S
 from bench.report import ROOT, say, surroundings
 
 ROUNDS = 5
 SECONDS = 1.0
+# The part "stores" has many rows, and is meant to be run often.
+STORE_ROUNDS = 3
+STORE_SECONDS = 0.6
 QUICK_SECONDS = 0.3
 MEASURED_WITHIN_S = 30
 PEERS = ("redis", "postgresql", "etcd", "zookeeper")
@@ -37,6 +42,7 @@ Python clients with pip. A redis-server, etcd or java on your PATH is used inste
 PostgreSQL and pytest must be installed already.
 
     python -m bench.peers                            everything, and the page
+    python -m bench.peers --part stores              only PostgreSQL and Redis, and their section of the page
     python -m bench.peers --part kill                one part; the page is written once every part has run
     python -m bench.peers --quick                    one short round, which is only printed
     python -m bench.peers --quick --only redis       only tenure and Redis
@@ -58,14 +64,30 @@ def measure(group: Group, system: str, leader: Leader, seconds: float) -> page.F
     return figures
 
 
+def measure_distant(group: Group, system: str, proxy: DelayProxy, seconds: float) -> page.Figures | None:
+    """Also reports how much of a core the proxy used. Near 1, the proxy would be what is measured."""
+    began, cpu_s = time.monotonic(), proxy.cpu_s()
+    figures = measure(group, system, lambda: proxy.address, seconds)
+    # The proxy is idle while the client starts, so a rate is divided only by the time under load.
+    busy_s = WARM_UP_S + seconds if group.client == "users" else time.monotonic() - began
+    return figures and {**figures, "proxy": (proxy.cpu_s() - cpu_s) / busy_s}
+
+
 def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seconds: float, results: Results) -> None:
     """Measure every group with every system, one after the other. Each round begins with another system."""
     for group in groups:
         systems = [system for system in group.names if server_of(system) in leaders]
+        if not systems or (group.once and number):
+            continue
         start = number % len(systems)
         line = f"round {number + 1}, {group.key}:"
         for system in systems[start:] + systems[:start]:
-            figures = measure(group, system, leaders[server_of(system)], seconds)
+            leader = leaders[server_of(system)]
+            if group.distant:
+                with delayed(leader(), page.ROUND_TRIP_S) as proxy:
+                    figures = measure_distant(group, system, proxy, seconds)
+            else:
+                figures = measure(group, system, leader, seconds)
             results.setdefault(group.key, {}).setdefault(system, []).append(figures)
             shown = figures and (
                 page.duration(figures["p50_us"]) if group.client == "waits" else f"{figures['per_s']:,.0f}"
@@ -101,6 +123,8 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
                 leaders[server] = stack.enter_context(SYSTEMS[server](temporary / server))
         about["servers"] = ", ".join(version(server, leaders[server]) for server in peers if server in leaders)
         about["disk"], about["rounds"] = f"{flush_us(temporary):.0f} µs", str(rounds)
+        if any(group.distant for group in groups):
+            about["round trip"] = f"{measured_round_trip_s(page.ROUND_TRIP_S) * 1000:.2f} ms"
         if "zookeeper" in leaders and seconds == SECONDS:
             say("a round that does not count: Java compiles ZooKeeper", sys.stderr)
             run_round(0, groups, {"zookeeper": leaders["zookeeper"]}, 3 * seconds, {})
@@ -119,7 +143,7 @@ def main() -> None:
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; you may give several")
     parser.add_argument("--quick", action="store_true", help="one round of short measurements; the page is not written")
     parser.add_argument("--only", help="the peers to compare with, such as redis,etcd; the page is not written")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"how many (default {ROUNDS})")
+    parser.add_argument("--rounds", type=int, help=f"how many (default {ROUNDS}, and {STORE_ROUNDS} for stores)")
     options = parser.parse_args()
     peers = options.only.split(",") if options.only else list(PEERS)
     if unknown := set(peers) - set(PEERS):
@@ -130,11 +154,11 @@ def main() -> None:
         results, about = json.loads(SAVED.read_text())
     try:
         say("getting what is missing", sys.stderr)
-        install.libraries()
+        install.libraries(modules=install.STORE_CLIENTS if options.part == ["stores"] else install.CLIENTS)
         for part in options.part or PARTS:
-            found, about[part] = run_part(
-                part, peers, *(1, QUICK_SECONDS) if options.quick else (options.rounds, SECONDS)
-            )
+            rounds, seconds = (STORE_ROUNDS, STORE_SECONDS) if part == "stores" else (ROUNDS, SECONDS)
+            rounds, seconds = (1, QUICK_SECONDS) if options.quick else (options.rounds or rounds, seconds)
+            found, about[part] = run_part(part, peers, rounds, seconds)
             results.update(found)
             if counts:
                 SAVED.parent.mkdir(parents=True, exist_ok=True)
@@ -143,8 +167,10 @@ def main() -> None:
         raise SystemExit(f"python -m bench.peers: {reason}") from None
     parts = page.parts(results, about)
     say("\n\n".join(parts.values()))
-    if counts and about.keys() == set(PARTS):
-        page.write(parts, results)
+    if counts:
+        # The other sections share their description of the machine, so they are written once all their parts have run.
+        complete = about.keys() >= set(PARTS) - {"stores"}
+        page.write({name: text for name, text in parts.items() if complete or name == "stores"}, results)
 
 
 if __name__ == "__main__":

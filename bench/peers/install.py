@@ -27,7 +27,8 @@ ZOOKEEPER = (
 )
 # ``zookeeper`` comes last. Its manifest adds jars of /usr/share/java, and those of another release would hide the ones after it.
 JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
-CLIENTS = ("redis", "kazoo", "etcd3gw", "aetcd", "psycopg", "psycopg2", "tooz", "redbeat", "matplotlib")
+STORE_CLIENTS = ("redis", "psycopg", "matplotlib")
+CLIENTS = (*STORE_CLIENTS, "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "redbeat")
 
 
 class CannotInstall(RuntimeError):

@@ -13,6 +13,14 @@ from typing import Any, NamedTuple
 import tenure
 
 WAIT_S = 60
+# How often a waiter for a row tries again. This is the default of redis-py's Lock.
+ROW_POLL_S = 0.1
+ROW_TABLE = "CREATE TABLE locks (name text PRIMARY KEY, holder text NOT NULL, expires timestamptz NOT NULL)"
+ROW_ACQUIRE = """
+    INSERT INTO locks VALUES (%s, %s, now() + make_interval(secs => %s))
+    ON CONFLICT (name) DO UPDATE SET holder = excluded.holder, expires = excluded.expires
+    WHERE locks.expires < now() OR locks.holder = excluded.holder
+"""
 
 Locks = Callable[[str], AbstractContextManager[Any]]
 """One caller's way to a lock by name. Entering the lock waits for it."""
@@ -89,6 +97,26 @@ def _advisory(system: str, address: str, terms: Terms) -> Locks:
     return lock
 
 
+def _row(system: str, address: str, terms: Terms) -> Locks:
+    """A lease in a table row, as applications write it by hand. It is durable: the grant and the release are commits."""
+    import psycopg
+
+    connection, holder = psycopg.connect(url(system, address), autocommit=True), os.urandom(8).hex()
+
+    def acquire_or_renew(name: str) -> bool:
+        return connection.execute(ROW_ACQUIRE, [name, holder, terms.lease_s]).rowcount == 1
+
+    @contextmanager
+    def lock(name: str) -> Iterator[None]:
+        while not acquire_or_renew(name):
+            time.sleep(ROW_POLL_S)
+        terms.keep(lambda: acquire_or_renew(name))
+        yield
+        connection.execute("DELETE FROM locks WHERE name = %s AND holder = %s", [name, holder])
+
+    return lock
+
+
 def _etcd(system: str, address: str, terms: Terms) -> Locks:
     """etcd's own lock service, with one lease for all locks of a caller."""
     import etcd3gw
@@ -154,6 +182,8 @@ def is_tenure(system: str) -> bool:
 def locks_of(system: str, address: str, terms: Terms) -> Locks:
     """Connect as one caller."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
-    others |= {"tooz": _tooz, "redbeat": _redbeat}
+    others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat}
     client = system.replace("-", "/").rpartition("/")[2]
+    if system.endswith("no-witness"):
+        os.environ["TENURE_WITNESS"] = "0"
     return (_tenure if is_tenure(system) else others[client])(system, address, terms)

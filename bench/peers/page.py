@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any
 
@@ -44,49 +44,79 @@ SERVERS = {
     "relay": "relay without fsync",
 }
 STORES = {
-    "tenure": "tenure on its raft group",
     "postgresql/tenure": "tenure on PostgreSQL",
     "postgresql": "PostgreSQL, advisory lock",
-    "postgresql/tooz": "tooz on PostgreSQL",
+    "postgresql/row": "PostgreSQL, lock in a durable row",
     "redis/tenure": "tenure on Redis",
     "redis": THREADS["redis"],
+}
+STORES_KILLED = {
+    **STORES,
+    "postgresql/tenure-no-witness": "tenure on PostgreSQL, without a witness",
+    "redis/tenure-no-witness": "tenure on Redis, without a witness",
+}
+OTHERS = {
+    "tenure": "tenure on its Raft group",
+    "postgresql/tooz": "tooz on PostgreSQL",
     "redis/tooz": "tooz on Redis",
     "etcd/tenure": "tenure on etcd",
     "etcd": THREADS["etcd"],
     "etcd/tooz": "tooz on etcd",
 }
-KILLED = {**STORES, "redis/redbeat": "RedBeat on Redis"}
+OTHERS_KILLED = {**OTHERS, "redis/redbeat": "RedBeat on Redis"}
+# The ratios to tooz need tenure on the same server in the same round.
+OTHERS_COMPARED = {**OTHERS, **{system: name for system, name in STORES.items() if "tenure" in system}}
+ROUND_TRIP_S = 0.001
+KILLS = 7
 
 
 @dataclass(frozen=True)
 class Group:
-    """Measurements that are compared with each other: the same client's work on several systems. A part can be run alone."""
+    """Measurements that are compared with each other: the same client's work on several systems. A part can be run alone.
+
+    Attributes:
+        distant: the clients reach the servers through a proxy that adds ``ROUND_TRIP_S``.
+        once: one measurement is already the median of several waits, so only the first round takes it.
+    """
 
     part: str
     title: str
     client: str
     arguments: tuple[str, ...]
     names: dict[str, str]
+    distant: bool = False
+    once: bool = False
 
     @property
     def key(self) -> str:
-        return f"{self.part}, {self.title}"
+        return f"{self.part}, {self.title}" + ", distant" * self.distant
 
 
-GROUPS = (
+PYTHON = (
     Group("threads", "1 thread", "users", ("threads", "1"), ONE_THREAD),
     Group("threads", "16 threads", "users", ("threads", "16"), THREADS),
     Group("tasks", "1 task", "users", ("tasks", "1"), TASKS),
     Group("tasks", "16 tasks", "users", ("tasks", "16"), TASKS),
+)
+THIN = (
     Group("servers", "1 connection", "thin", ("1",), SERVERS),
     Group("servers", "256 connections", "thin", ("256",), SERVERS),
-    Group("stores-1", "1 thread", "users", ("threads", "1"), STORES),
-    Group("stores-16", "16 threads", "users", ("threads", "16"), STORES),
-    Group("release", "after a release", "waits", ("release",), STORES),
-    Group("kill", "after `kill -9`", "waits", ("kill",), KILLED),
 )
+NEAR = (
+    Group("stores", "1 thread", "users", ("threads", "1"), STORES),
+    Group("stores", "16 threads", "users", ("threads", "16"), STORES),
+    Group("stores", "after a release", "waits", ("release",), STORES, once=True),
+    Group("stores", "after `kill -9`", "waits", ("kill", str(KILLS)), STORES_KILLED, once=True),
+)
+DISTANT = tuple(replace(group, distant=True) for group in NEAR)
+ON_OTHERS = (
+    Group("others-1", "1 thread", "users", ("threads", "1"), OTHERS_COMPARED),
+    Group("others-16", "16 threads", "users", ("threads", "16"), OTHERS_COMPARED),
+    Group("release", "after a release", "waits", ("release",), OTHERS_COMPARED),
+    Group("kill", "after `kill -9`", "waits", ("kill", "1"), OTHERS_KILLED),
+)
+GROUPS = (*NEAR, *DISTANT, *PYTHON, *THIN, *ON_OTHERS)
 PARTS = list(dict.fromkeys(group.part for group in GROUPS))
-PYTHON, THIN, ON_STORES = GROUPS[:4], GROUPS[4:6], GROUPS[6:]
 
 
 def server_of(system: str) -> str:
@@ -125,31 +155,58 @@ def table(group: Group, results: Results) -> str:
     return rows([group.title, "a second", "p50", "tenure / it", "without fsync / it"], body)
 
 
-def store_table(results: Results) -> str:
+def store_table(groups: Sequence[Group], results: Results) -> str:
+    """One row for each system of the last group."""
+
     def cell(group: Group, system: str) -> str:
         if not any(rounds := results.get(group.key, {}).get(system, [])):
             return ""
         return duration(middle(rounds, "p50_us")) if group.client == "waits" else f"{middle(rounds, 'per_s'):,.0f}"
 
-    head = [group.title if group.client == "waits" else f"{group.title}, a second" for group in ON_STORES]
-    return rows(["", *head], ([name, *(cell(group, system) for group in ON_STORES)] for system, name in KILLED.items()))
+    head = [group.title if group.client == "waits" else f"{group.title}, a second" for group in groups]
+    systems = groups[-1].names
+    return rows(["", *head], ([name, *(cell(group, system) for group in groups)] for system, name in systems.items()))
 
 
-def store_ratios(results: Results) -> str:
-    groups = [group for group in ON_STORES if group.names is STORES]
-
+def store_ratios(groups: Sequence[Group], results: Results) -> str:
     def cell(group: Group, system: str) -> str:
         measured = results.get(group.key, {})
         return ratio(measured.get(f"{server_of(system)}/tenure", []), measured.get(system, []))
 
-    body = (
-        [name, *(cell(group, system) for group in groups)] for system, name in STORES.items() if "tenure" not in system
-    )
+    peers = {system: name for system, name in groups[0].names.items() if "tenure" not in system}
+    body = ([name, *(cell(group, system) for group in groups)] for system, name in peers.items())
     return rows(["tenure on the same server / it", *(group.title for group in groups)], body)
 
 
+def stores_section(results: Results, about: dict[str, str]) -> str:
+    """The section for PostgreSQL and Redis. It describes its own run, so that it can be replaced alone."""
+    busiest = max(
+        (each["proxy"] for group in DISTANT for rounds in results[group.key].values() for each in rounds if each),
+        default=0.0,
+    )
+    return "\n\n".join(
+        [
+            "On the loopback interface:",
+            store_table(NEAR, results),
+            store_ratios(NEAR[:2], results),
+            f"Through a proxy that adds a round trip of {ROUND_TRIP_S * 1000:g} ms. The measured round trip was "
+            f"{about['round trip']}, and the proxy used at most {busiest:.0%} of a core:",
+            store_table(DISTANT, results),
+            store_ratios(DISTANT[:2], results),
+            f"Measured in {about['rounds']} rounds at commit {about['commit']}, with {about['servers']}. The machine "
+            f"({about['machine']}) had a load of {about['load']}, and an fdatasync took {about['disk']}.",
+        ]
+    )
+
+
 def parts(results: Results, about: About) -> dict[str, str]:
-    """The measured parts of the page by name."""
+    """The measured sections of the page by name, for the parts in ``about``."""
+    others = {part: found for part, found in about.items() if part != "stores"}
+    sections = other_sections(results, others) if others else {}
+    return {"stores": stores_section(results, about["stores"]), **sections} if "stores" in about else sections
+
+
+def other_sections(results: Results, about: About) -> dict[str, str]:
     facts: dict[str, dict[str, None]] = {}
     for found in about.values():
         for name in ("machine", "versions", "servers", "commit"):
@@ -158,7 +215,7 @@ def parts(results: Results, about: About) -> dict[str, str]:
     runs = [[f"`{part}`", found["rounds"], found["load"], found["disk"]] for part, found in about.items()]
     return {
         "load": busy(max(float(found["load"]) for found in about.values())),
-        "stores": store_table(results) + "\n\n" + store_ratios(results),
+        "others": store_table(ON_OTHERS, results) + "\n\n" + store_ratios(ON_OTHERS[:3], results),
         "python": "\n\n".join(table(group, results) for group in PYTHON),
         "servers": "\n\n".join(table(group, results) for group in THIN),
         "surroundings": rows(["", ""], [*surroundings, ["client", shares(results)]])
@@ -197,9 +254,9 @@ def fill(text: str, parts: dict[str, str]) -> str:
 def write(parts: dict[str, str], results: Results) -> None:
     """Put what was measured into the page, and draw its plots."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
-    draw("performance-python.svg", PYTHON, results)
-    draw("performance-servers.svg", THIN, results)
-    draw("performance-stores.svg", ON_STORES[:2], results)
+    for section, groups in {"python": PYTHON, "servers": THIN, "stores": NEAR[:2]}.items():
+        if section in parts:
+            draw(f"performance-{section}.svg", groups, results)
 
 
 def draw(file: str, groups: Sequence[Group], results: Results) -> None:

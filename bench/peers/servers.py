@@ -20,7 +20,7 @@ import pytest
 from bench.build import compiled
 from bench.group import running_echo, running_group
 from bench.peers import install
-from bench.peers.locks import url
+from bench.peers.locks import ROW_TABLE, url
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
 from tenure.testing import eventually, free_ports
@@ -125,12 +125,16 @@ def durable_redis(directory: Path) -> Iterator[Leader]:
 
 @contextmanager
 def postgresql(directory: Path) -> Iterator[Leader]:
+    import psycopg
+
     (port,) = free_ports(1)
     with ExitStack() as stack:
         try:
             stack.enter_context(running_postgres(port))
         except pytest.skip.Exception as reason:
             raise install.CannotInstall(f"{reason}; or leave it out with --only") from None
+        with psycopg.connect(url("postgresql", f"127.0.0.1:{port}")) as connection:
+            connection.execute(ROW_TABLE)
         yield lambda: f"127.0.0.1:{port}"
 
 

@@ -142,7 +142,7 @@ async def in_tasks(system: str, address: str, callers: int, seconds: float) -> d
 
 
 def main(system: str, address: str, kind: str, callers: int, seconds: float) -> None:
-    install.libraries()
+    install.libraries(modules=())
     if kind == "threads":
         run = blocking(system, address, callers)
         # The first lock may take longer than the warm-up.

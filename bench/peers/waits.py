@@ -1,6 +1,7 @@
 """How long a waiter waits for a lock: after its holder has released it, and after its holder was killed.
 
-python -m bench.peers.waits SYSTEM ADDRESS release|kill SECONDS
+python -m bench.peers.waits SYSTEM ADDRESS release SECONDS
+python -m bench.peers.waits SYSTEM ADDRESS kill HOLDERS
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from statistics import median
 
 from bench.peers import install
@@ -42,12 +44,15 @@ def after_release(system: str, address: str, name: str, seconds: float) -> float
     return median(took)
 
 
-def after_kill(system: str, address: str, name: str) -> float:
-    command = [sys.executable, "-m", "bench.peers.waits", system, address, "hold", name]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdout is not None
-        locks, killed = locks_of(system, address, KILLED), list[float]()
-        assert holder.stdout.readline(), "the holder has ended"
+def after_kill(system: str, address: str, prefix: str, count: int) -> float:
+    """The median of ``count`` takeovers. They use different names and overlap, because they mostly consist of waiting."""
+    names = [f"{prefix}-{number}" for number in range(count)]
+    # The waiters connect first, so that tenure's witness is this process, and not a holder that is about to be killed.
+    waiters = [locks_of(system, address, KILLED) for _ in names]
+    command = [sys.executable, "-m", "bench.peers.waits", system, address, "hold"]
+
+    def takeover(locks: Locks, name: str, holder: subprocess.Popen[bytes]) -> float:
+        killed: list[float] = []
 
         def kill() -> None:
             killed.append(time.monotonic())
@@ -56,12 +61,20 @@ def after_kill(system: str, address: str, name: str) -> float:
         # At a random moment between two renewals.
         threading.Timer(KILLED.lease_s / 3 * random.uniform(1, 2), kill).start()
         entered = entered_at(locks, name)
-    assert killed, "two callers held the lock"
-    return entered - killed[0]
+        assert killed, "two callers held the lock"
+        return entered - killed[0]
+
+    with ExitStack() as stack, ThreadPoolExecutor(count) as threads:
+        holders = [
+            stack.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            for name in names
+        ]
+        assert all(holder.stdout and holder.stdout.readline() for holder in holders), "a holder has ended"
+        return median(threads.map(takeover, waiters, names, holders))
 
 
 def main(system: str, address: str, kind: str, last: str) -> None:
-    install.libraries()
+    install.libraries(modules=())
     if kind == "hold":
         with locks_of(system, address, KILLED)(last):
             os.write(1, b"held\n")
@@ -69,7 +82,9 @@ def main(system: str, address: str, kind: str, last: str) -> None:
     else:
         name = os.urandom(6).hex()
         took = (
-            after_kill(system, address, name) if kind == "kill" else after_release(system, address, name, float(last))
+            after_kill(system, address, name, int(last))
+            if kind == "kill"
+            else after_release(system, address, name, float(last))
         )
         os.write(1, json.dumps({"per_s": 1 / took, "p50_us": took * 1e6}).encode())
     # The clients' own threads and connections are of no interest any more.
@@ -77,4 +92,4 @@ def main(system: str, address: str, kind: str, last: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(*sys.argv[1:5])

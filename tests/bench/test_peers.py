@@ -28,7 +28,7 @@ def test_an_acquire_takes_a_few_echoes() -> None:
 
 
 def figures(*rates: float | None) -> list[Any]:
-    return [None if rate is None else {"per_s": rate, "p50_us": 500.0, "client": 0.5} for rate in rates]
+    return [None if rate is None else {"per_s": rate, "p50_us": 500.0, "client": 0.5, "proxy": 0.1} for rate in rates]
 
 
 def test_ratios_are_taken_inside_a_round() -> None:
@@ -40,9 +40,17 @@ def test_ratios_are_taken_inside_a_round() -> None:
 def test_a_new_measurement_replaces_the_last_one_on_the_page() -> None:
     results = {group.key: {system: figures(12_345) for system in group.names} for group in page.GROUPS}
     about = dict.fromkeys(("machine", "versions", "servers", "commit", "rounds", "disk"), "a machine of this test")
-    filled = page.fill(page.PAGE.read_text(), page.parts(results, {"threads": {**about, "load": "3.0"}}))
+    about |= {"load": "3.0", "round trip": "1.10 ms"}
+    before = page.PAGE.read_text()
+    only_stores = page.fill(before, page.parts(results, {"stores": about}))
+    assert only_stores.count(" 12,345 ") == 4 * len(page.STORES)
+    assert "round trip was 1.10 ms, and the proxy used at most 10% of a core" in only_stores
+    others = "<!-- measured: others -->"
+    assert only_stores.partition(others)[2] == before.partition(others)[2] != ""
+    filled = page.fill(before, page.parts(results, {"threads": about}))
     # One figure for each system in each group.
-    assert filled.count(" 12,345 ") == sum(len(group.names) for group in page.GROUPS if group.client != "waits")
+    rates = sum(len(group.names) for group in (*page.PYTHON, *page.THIN)) + 2 * len(page.OTHERS)
+    assert filled.count(" 12,345 ") == rates
     assert "a machine of this test" in filled
     assert "(load up to 3)" in filled
     assert "nothing else to do" in page.fill(filled, page.parts(results, {"threads": {**about, "load": "0.1"}}))
