@@ -50,10 +50,15 @@ class Pipe:
 
 
 class Links:
-    """Proxies in front of nodes. ``doors``: the address that everybody is told, and the port on which that node really listens."""
+    """Proxies in front of nodes. ``doors``: the address that everybody is told, and the port on which that node really listens.
+
+    Attributes:
+        clients: by process id, a name to use in place of ``CLIENT``, so that a client can have links of its own.
+    """
 
     def __init__(self, doors: Mapping[str, int]) -> None:
         self.doors = dict(doors)
+        self.clients: dict[int, str] = {}
         self.carried: Counter[tuple[str, str]] = Counter()
         self._rules: dict[tuple[str, str], Rule] = {}
         self._pipes: set[Pipe] = set()
@@ -195,8 +200,11 @@ class Links:
             return head, CLIENT
         payload = await reader.readexactly(size)
         hello = unpack(payload)
-        is_node = isinstance(hello, list) and len(hello) > 4 and hello[2] == "peer" and hello[4] in self.doors
-        return head + payload, str(hello[4]) if is_node else CLIENT
+        role, node_id = (hello[2], str(hello[4])) if isinstance(hello, list) and len(hello) > 4 else ("", "")
+        if role == "peer" and node_id in self.doors:
+            return head + payload, node_id
+        # A client introduces itself as hostname:pid.
+        return head + payload, next((name for pid, name in self.clients.items() if node_id.endswith(f":{pid}")), CLIENT)
 
     async def _carry(
         self, pipe: Pipe, source: str, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
