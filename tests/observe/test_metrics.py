@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from collections.abc import Callable
 from typing import Any
 
 import prometheus_client
@@ -111,7 +112,7 @@ async def fail_async() -> None:
 def test_latch_work_that_raises_is_a_failed_run(form: str) -> None:
     metrics = MemoryMetrics()
     with tenure.local() as coordinator:
-        runs = {
+        runs: dict[str, Callable[[], object]] = {
             "blocking": lambda: tenure.LeaderLatch(coordinator, metrics=metrics).run("poll", lambda: 1 / 0),
             "asyncio": lambda: asyncio.run(
                 tenure.aio.LeaderLatch(coordinator, metrics=metrics).run("poll", fail_async)
