@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 import trustme
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason
+from tenure.stores.store import Read, Swap
 from tenure.testing import StoreContract
 from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_redis import TIMEOUT_S, cluster, document, info, opened, put
 from tests.stores.support_servers import Redis, running
 from tests.support import eventually
 from tests.support_cluster import free_ports
@@ -48,18 +52,7 @@ class TestCluster(StoreContract):
     @pytest.fixture(scope="class")
     @classmethod
     def store_url(cls) -> Iterator[str]:
-        buses = free_ports(2)
-        with contextlib.ExitStack() as stack:
-            empty, full = (
-                stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses
-            )
-            full.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
-            empty.ask("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
-            eventually(
-                lambda: all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full)),
-                20.0,
-                "the Cluster is formed",
-            )
+        with cluster() as (empty, _):
             yield empty.url
 
 
@@ -114,7 +107,13 @@ def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None
 
 
 @pytest.mark.parametrize(
-    "setting", ['rename-command INFO ""', "user default on nopass ~* &* +@all -@dangerous", 'rename-command EVAL ""']
+    "setting",
+    [
+        'rename-command INFO ""',
+        "user default on nopass ~* &* +@all -@dangerous",
+        'rename-command EVAL ""',
+        "user default on nopass ~* &* +@all -zrem",
+    ],
 )
 def test_server_that_withholds_a_command_is_refused_with_advice(setting: str) -> None:
     with Redis(setting).running() as own, pytest.raises(tenure.UsageError, match=r"\+info"):
@@ -139,7 +138,7 @@ def test_holder_keeps_its_name_through_eviction() -> None:
         lease = one.acquire("job", auto_extend=True)
         assert lease is not None
         own.ask("CONFIG", "SET", "maxmemory", 1)
-        eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the hash is evicted")
+        eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the namespace is evicted")
         own.ask("CONFIG", "SET", "maxmemory", 0)
         assert other.acquire("job") is None
         assert lease.release()
@@ -181,7 +180,7 @@ def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: R
     server.ask(*command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split())
     with tenure.connect(url) as coordinator:
         assert coordinator.acquire("job", lease_time=0.3)
-        assert [info.name for info in coordinator.leases()] == ["job"]
+        assert [lease.name for lease in coordinator.leases()] == ["job"]
     with pytest.raises(AuthenticationError) as raised:
         tenure.connect(url.replace("right", "wrong"))
     assert "horse" not in str(raised.value)
@@ -199,3 +198,49 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
         with pytest.raises(tenure.Unavailable, match="replica"):
             tenure.connect(own.url, timeout=0.3)
         own.ask("REPLICAOF", "NO", "ONE")
+
+
+def test_listing_costs_what_it_returns(server: Redis) -> None:
+    with opened(server.url, "listing") as store:
+        finished = [part for number in range(20_000) for part in (0, f"r/done/{number} {'0' * 16}{{}}")]
+        server.ask("ZADD", "tenure:listing", *finished)
+        put(store, "r/open/1")
+        server.ask("CONFIG", "RESETSTAT")
+        found, cursor = store.scan("r/open/", None, TIMEOUT_S)
+    assert (list(found), cursor) == (["r/open/1"], None)
+    calls = re.findall(r"cmdstat_(\w+):calls=(\d+)", server.ask("INFO", "commandstats"))
+    # One range is the epoch, and the other is the page.
+    assert dict(calls) == {"evalsha": "1", "info": "1", "time": "1", "zrangebylex": "2"}
+
+
+def test_batch_is_one_request(server: Redis) -> None:
+    with opened(server.url, "batch") as store:
+        server.ask("CONFIG", "RESETSTAT")
+        store.many([*(Swap(f"n/{number}", None, document()) for number in range(63)), Read("n/a")], TIMEOUT_S)
+    assert info(server, "commandstats")["cmdstat_evalsha"].startswith("calls=1,")
+
+
+def test_full_server_refuses_a_write_but_keeps_the_document_and_serves_the_rest_of_the_batch() -> None:
+    with Redis().running() as own, opened(own.url) as store:
+        kept, deleted = put(store, "n/kept"), put(store, "n/deleted")
+        own.ask("CONFIG", "SET", "maxmemory", 1)
+        requests = [Swap("n/kept", kept.version, document()), Swap("n/deleted", deleted.version, None), Read("n/kept")]
+        refused, deletion, seen = cast(Any, store.many(cast(Any, requests), TIMEOUT_S))
+    assert isinstance(refused, tenure.Unavailable)
+    assert (deletion[0], seen.version) == (True, kept.version)
+
+
+def test_key_of_another_type_is_refused_and_left_alone(server: Redis) -> None:
+    server.ask("HSET", "tenure:hash", "root", "{}")
+    with pytest.raises(tenure.UsageError, match="earlier version of tenure"):
+        tenure.connect(server.url, namespace="hash")
+    assert server.ask("HGETALL", "tenure:hash") == ["root", "{}"]
+
+
+def test_parameters_of_the_pool_of_redis_py_are_accepted(server: Redis) -> None:
+    parameters = (
+        "max_connections=20&timeout=5&health_check_interval=30&retry_on_timeout=true&socket_timeout=5&protocol=3"
+        "&socket_connect_timeout=5&socket_keepalive=true&client_name=shop&decode_responses=true&encoding=utf-8&db=2"
+    )
+    with tenure.connect(f"{server.url}?grace=0&{parameters}") as coordinator:
+        assert coordinator.records.put("key", b"value") == coordinator.records.get("key")

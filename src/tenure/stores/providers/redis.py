@@ -1,228 +1,247 @@
-"""Redis 6 or later, and Valkey: one hash without expiry for each namespace. So eviction takes all or nothing, and tenure notices it.
+"""Redis 6 or later, and Valkey. Each namespace is one sorted set without expiry, which one script reads and writes.
 
-It uses the connections of redis-py, the client of Redis's makers, without its retries. ``redis://HOST:PORT,HOST:PORT`` may name nodes of a
-Cluster. ``redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB`` names Sentinels; their own password is the parameter ``sentinel_password``.
+It uses redis-py's connections, without its pool and retries. ``redis://HOST:PORT,HOST:PORT`` may name nodes of a
+Cluster. ``redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB`` names Sentinels, whose own password is the parameter
+``sentinel_password``.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import os
 import re
-from collections.abc import Callable
-from typing import Any, Final
-from urllib.parse import urlsplit
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
-from tenure.stores.connections import Connections, share
-from tenure.stores.store import Document, Seen, Store
+from tenure.stores.connections import Connections
+from tenure.stores.providers._redis_script import DIGEST, SCRIPT
+from tenure.stores.providers._redis_servers import Servers, address_of, ask, send, time_left
+from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
 with extra("redis"):
     import redis
 
 ID_BYTES: Final = 16
-SENTINEL_PORT: Final = 26379
-# Arguments: a birth mark for a new hash, the key; for a swap also the version, the new id and value, and whom to wake.
-# The epoch is the hash's birth mark and the server's replication id, which changes with each restart and promotion.
-SCRIPT: Final = """
-local hash, key = KEYS[1], ARGV[2]
-local info = redis.call('INFO', 'replication')
-if not string.find(info, 'role:master', 1, true) then return redis.error_reply('READONLY this server is a replica') end
-local history = string.match(info, 'master_replid:(%x+)')
-if not history then return redis.error_reply('this server tells no replication id') end
-local found = redis.call('HMGET', hash, key, '#born')
-local value, born, swapped = found[1] or '', found[2], 0
-if not born then
-    born = ARGV[1]
-    redis.call('HSET', hash, '#born', born)
-end
-if ARGV[3] and string.sub(value, 1, 16) == ARGV[3] then
-    if ARGV[4] == '' then redis.call('HDEL', hash, key) else redis.call('HSET', hash, key, ARGV[4]) end
-    if ARGV[5] ~= '' then redis.pcall('PUBLISH', hash, key .. ' ' .. ARGV[5]) end
-    value, swapped = '', 1
-end
-local now = redis.call('TIME')
-return swapped .. ' ' .. now[1] .. ' ' .. now[2] .. ' ' .. born .. history .. ' ' .. value
-"""
-_DIGEST: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
-# What the versions of Redis, and hosted servers, say of a command that they withhold.
+PAGE: Final = 250
+MAX_REDIRECTIONS: Final = 5
+LISTENER_PING_S = 5.0
+_COMMANDS: Final = "+eval +evalsha +info +time +zrangebylex +zadd +zrem +del +publish +subscribe +ping +select +asking"
+# How the versions of Redis, and hosted servers, report a command that they withhold.
 _WITHHELD: Final = re.compile(
     "unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I
 )
-
-Address = tuple[str, int]
-
-
-def _ask(connection: Any, timeout: float, *words: object) -> Any:
-    connection.send_command(*words, check_health=False)
-    if not connection.can_read(timeout):
-        raise TimeoutError("no answer in time")
-    return connection.read_response()
+_UNCONFIRMED: Final = "UNCONFIRMED "
+_ANY_TOPOLOGY: Final = b"*"
+# A Cluster node sends these errors instead of running a command.
+_NOT_RUN: Final = (redis.exceptions.TryAgainError, redis.exceptions.ClusterDownError)
 
 
-def _seen(stored: bytes, now: float | None, epoch: str = "") -> Seen:
-    return Seen(stored[ID_BYTES:], stored[:ID_BYTES], now, epoch) if stored else Seen(None, None, now, epoch)
+def _encoded(request: Read | Swap) -> bytes:
+    if isinstance(request, Read):
+        return request.key.encode()
+    key, version, new = request
+    if new is None:
+        return f"{key} {version}  ".encode()
+    return f"{key} {version or ''} {new.wake} {new.id}".encode() + new.value
+
+
+def _seen(stored: bytes, now: float, epoch: str) -> Seen:
+    return Seen(stored[ID_BYTES:], stored[:ID_BYTES].decode(), now, epoch) if stored else Seen(None, None, now, epoch)
+
+
+def _promises(info: str) -> Promises:
+    settings = dict(line.partition(":")[::2] for line in info.splitlines())
+    warnings = []
+    if settings.get("maxmemory", "0") != "0" and settings.get("maxmemory_policy", "").startswith("allkeys"):
+        warnings.append(
+            "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy"
+        )
+    if settings.get("aof_enabled") == "0":
+        warnings.append("A restart loses the newest records. Set appendonly to yes")
+    # A backup with redis-cli --rdb also counts as a connected replica, but it never comes online.
+    if "state=online" in info and "min_slaves_good_slaves" not in settings:
+        warnings.append(
+            "A primary that is cut off keeps granting leases beside its successor. Set min-replicas-to-write to 1"
+        )
+    return Promises("redis", loss="noticed", records="may_go_back", wakes="push", warnings=tuple(warnings))
 
 
 class RedisStore(Store):
     """See ``Store``."""
 
+    batches = True
+
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
-        parts = urlsplit(url)
-        credentials, at, hosts = parts.netloc.rpartition("@")
-        scheme, _, variant = parts.scheme.replace("valkey", "redis").partition("+")
-        self._service, path = "", parts.path
-        if variant == "sentinel":
-            self._service, _, path = path.strip("/").partition("/")
-        if (
-            variant not in ("", "sentinel")
-            or (variant and not self._service)
-            or not (path.strip("/") or "0").isdecimal()
-        ):
-            raise UsageError(
-                "the URL cannot be read", "give redis://HOST:PORT/DB or redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB"
-            )
-        port = SENTINEL_PORT if variant else 6379
-        self._seeds = [
-            (each.hostname or "localhost", each.port or port)
-            for each in (urlsplit(f"//{host}") for host in hosts.split(","))
-        ]
-        given = redis.connection.parse_url(f"{scheme}://{credentials}{at}host/{path.strip('/')}?{parts.query}")  # type: ignore[no-untyped-call]
-        self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
-        if "ssl_cert_reqs" in given:
-            # Celery writes CERT_NONE where redis-py wants none.
-            self._options["ssl_cert_reqs"] = given["ssl_cert_reqs"].lower().removeprefix("cert_")
-        self._kind = self._options.pop("connection_class", redis.Connection)
-        self._sentinel_password = self._options.pop("sentinel_password", None)
-        try:
-            self._kind(**self._options)
-        except (TypeError, redis.RedisError) as error:
-            raise UsageError(f"the URL cannot be read: {error}", "its parameters are those of redis-py") from None
-        self._hash = f"tenure:{namespace}"
-        self._moved_to: Address | None = None
-        self._connections: Connections[Any] = Connections(self._connect, lambda connection: connection.disconnect())
-
-    def _dial(self, address: Address, timeout: float, **others: object) -> Any:
-        options = {
-            **self._options,
-            "host": address[0],
-            "port": address[1],
-            "socket_timeout": timeout,
-            "socket_connect_timeout": timeout,
-        }
-        connection = self._kind(**{**options, **others})
-        try:
-            connection.connect()
-        except redis.AuthenticationError as error:
-            raise AuthenticationError(str(error), "check the user and the password") from None
-        return connection
-
-    def _connect(self, timeout: float) -> Any:
-        """Try one address. After a failure, the next call tries the next one."""
-        moved_to, seeds = self._moved_to, self._seeds
-        each_s = share(timeout, len(seeds))
-        try:
-            if not self._service:
-                return self._dial(moved_to or seeds[0], each_s)
-            sentinel = self._dial(seeds[0], each_s, db=0, username=None, password=self._sentinel_password)
-            try:
-                primary = _ask(sentinel, each_s, "SENTINEL", "get-master-addr-by-name", self._service)
-            finally:
-                sentinel.disconnect()
-            if not primary:
-                raise Unavailable(f"the Sentinel knows no service {self._service!r}")
-            return self._dial((primary[0].decode(), int(primary[1])), timeout)
-        except Exception:
-            self._moved_to, self._seeds = None, [*seeds[1:], seeds[0]]
-            raise
-
-    def _run(self, timeout: float, *words: object) -> Any:
-        try:
-            with self._connections.lend(timeout) as connection:
-                try:
-                    return _ask(connection, timeout, *words)
-                except redis.exceptions.NoScriptError:
-                    return _ask(connection, timeout, "EVAL", SCRIPT, *words[2:])
-        except redis.exceptions.MovedError as error:
-            self._moved_to = (error.host or connection.host, error.port)
-            raise Unavailable("the hash has moved to another node of the Cluster") from None
-        except redis.AuthenticationError as error:
-            raise AuthenticationError(str(error), "check the user and the password") from None
-        except redis.ReadOnlyError:
-            self._seeds = [*self._seeds[1:], self._seeds[0]]
-            raise Unavailable("this server is a replica; give the URL of the primary") from None
-        except redis.ResponseError as error:
-            if isinstance(error, redis.exceptions.NoPermissionError) or _WITHHELD.search(str(error)):
-                raise UsageError(
-                    str(error), f"use a server that has these commands, and allow them: {self.setup()}"
-                ) from None
-            raise
-
-    def _script(self, timeout: float, *arguments: object) -> tuple[bool, Seen]:
-        answer = self._run(timeout, "EVALSHA", _DIGEST, 1, self._hash, os.urandom(8).hex(), *arguments)
-        swapped, seconds, microseconds, epoch, stored = answer.split(b" ", 4)
-        return swapped == b"1", _seen(stored, int(seconds) + int(microseconds) / 1e6, epoch.decode())
+        self._servers = Servers(url)
+        self._key = f"tenure:{namespace}".encode()
+        # With Sentinel, the script refuses to run until the primary's current replicas have been confirmed.
+        self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY
+        self._topology = self._unconfirmed
+        self._connections: Connections[Any] = Connections(self._servers.connect, lambda each: each.disconnect())
 
     def open(self, timeout: float) -> Promises:
-        try:
-            self.read("root", timeout)
-        except Unavailable:
-            if self._moved_to is None:
-                raise
-            self.read("root", timeout)
-        info = dict(line.partition(":")[::2] for line in self._run(timeout, "INFO").decode().splitlines())
-        evicts = info.get("maxmemory", "0") != "0" and info.get("maxmemory_policy", "").startswith("allkeys")
-        warnings = {
-            "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy": evicts,
-            "A restart loses the newest records. Set appendonly to yes": info.get("aof_enabled") == "0",
-            "A primary that is cut off goes on granting beside its successor. Set min-replicas-to-write to 1": (
-                info.get("connected_slaves", "0") != "0" and "min_slaves_good_slaves" not in info
-            ),
-        }
-        found = tuple(text for text, applies in warnings.items() if applies)
-        return Promises("redis", loss="noticed", records="may_go_back", wakes="push", warnings=found)
+        promises = self.refresh(timeout)
+        # A swap adds the new member before it removes the old one, so it must not start without this permission.
+        with contextlib.suppress(redis.ResponseError):
+            self._call(timeout, lambda connection, left: ask(connection, left, b"ZREM", self._key, b""))
+        return promises
+
+    def refresh(self, timeout: float) -> Promises:
+        # This also asks Sentinel again, because a primary that is cut off from its replicas does not notice a failover.
+        _, _, (info,) = self._script(timeout, b"settings", reconfirm=True)
+        return _promises(info.decode())
+
+    def describe_epoch(self, timeout: float) -> EpochInfo:
+        epoch, _, (began,) = self._script(timeout, b"describe")
+        return EpochInfo(epoch, float(began))
 
     def setup(self) -> str:
-        commands = "+eval +evalsha +info +time +hmget +hset +hdel +hscan +publish +subscribe +select"
-        return f"ACL SETUSER your_user ~{self._hash} &{self._hash} {commands}"
+        return f"ACL SETUSER your_user ~{self._key.decode()} &{self._key.decode()} {_COMMANDS}"
+
+    def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
+        epoch, now, replies = self._script(timeout, b"many", *map(_encoded, requests))
+        answers: list[Answer] = []
+        for request, reply in zip(requests, replies, strict=True):
+            if isinstance(request, Read):
+                answers.append(_seen(reply[1:], now, epoch))
+            elif reply == b"+":
+                new = request.new
+                answers.append((True, Seen(new.value, new.id, now, epoch) if new else Seen(None, None, now, epoch)))
+            elif reply.startswith(b"="):
+                answers.append((False, _seen(reply[1:], now, epoch)))
+            else:
+                message = reply[1:].decode()
+                answers.append(self._withheld(message) if _WITHHELD.search(message) else Unavailable(message))
+        return answers
 
     def read(self, key: str, timeout: float) -> Seen:
-        return self._script(timeout, key)[1]
+        return cast(Seen, self.many([Read(key)], timeout)[0])
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
-        stored = b"" if new is None else new.id.encode() + new.value
-        swapped, seen = self._script(timeout, key, version or "", stored, new.wake if new else "")
-        return swapped, _seen(stored, seen.now, seen.epoch) if swapped else seen
+        (answer,) = self.many([Swap(key, version, new)], timeout)
+        if isinstance(answer, Exception):
+            raise answer
+        return cast("tuple[bool, Seen]", answer)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        # A replica would answer the scan, too.
-        self.read("root", timeout)
-        after, flat = self._run(timeout, "HSCAN", self._hash, cursor or 0, "MATCH", f"{prefix}*", "COUNT", 500)
-        found = {
-            key.decode(): _seen(stored, None)
-            for key, stored in zip(flat[::2], flat[1::2], strict=True)
-            if key != b"#born"
-        }
-        return found, None if after == b"0" else after
+        # "-" is the lowest character of a key, and "~" is above the highest.
+        first = f"({cursor}!" if cursor else f"[{prefix or '-'}"
+        epoch, now, members = self._script(timeout, b"scan", first.encode(), f"({prefix}~".encode(), b"%d" % PAGE)
+        pairs = (member.split(b" ", 1) for member in members)
+        found = {key.decode(): _seen(stored, now, epoch) for key, stored in pairs}
+        return found, max(found) if len(members) == PAGE else None
 
     def clear(self, timeout: float) -> None:
-        super().clear(timeout)
-        self._run(timeout, "HDEL", self._hash, "#born")
+        self._call(timeout, lambda connection, left: ask(connection, left, b"DEL", self._key))
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
-        connection = self._connect(5.0)
         with contextlib.ExitStack() as stack:
+            connection = self._servers.connect(LISTENER_PING_S)
             stack.callback(connection.disconnect)
-            _ask(connection, 5.0, "SUBSCRIBE", self._hash)
+            ask(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key)
             woken("", "")
+            quiet_since, pinged = time.monotonic(), False
             while not self._connections.closed:
-                if connection.can_read(0.5):
-                    key, _, wake = connection.read_response()[2].decode().partition(" ")
-                    woken(key, wake)
+                if self._servers.primary not in (None, address_of(connection)):
+                    raise Unavailable("the primary has changed")
+                if connection.can_read(0.25):
+                    kind, *_, message = connection.read_response()
+                    quiet_since, pinged = time.monotonic(), False
+                    if kind == b"message":
+                        key, _, wake = message.decode().partition(" ")
+                        woken(key, wake)
+                elif time.monotonic() - quiet_since > LISTENER_PING_S:
+                    if pinged:
+                        raise TimeoutError("the server did not answer a ping in time")
+                    send(connection, b"PING")
+                    quiet_since, pinged = time.monotonic(), True
+
+    def trim(self) -> None:
+        self._connections.trim()
 
     def close(self) -> None:
         self._connections.close()
+
+    def _script(self, timeout: float, *arguments: bytes, reconfirm: bool = False) -> tuple[str, float, list[bytes]]:
+        """Run the script. Return the epoch, the server's time, and the other parts of the reply."""
+
+        def run(connection: Any, left: float) -> Any:
+            nonlocal reconfirm
+            topology, reconfirm = self._unconfirmed if reconfirm else self._topology, False
+            return ask(connection, left, b"EVALSHA", DIGEST, b"1", self._key, topology, *arguments)
+
+        head, *parts = self._call(timeout, run).split(b"\0")
+        epoch, seconds, microseconds = head.split()
+        return epoch.decode(), int(seconds) + int(microseconds) / 1e6, parts
+
+    def _call(self, timeout: float, command: Callable[[Any, float], Any]) -> Any:
+        """Run a command on the primary. It is sent again only after a reply which proves that it has not run."""
+        deadline = time.monotonic() + timeout
+        for _ in range(MAX_REDIRECTIONS):
+            try:
+                with self._connections.lend(time_left(deadline)) as connection:
+                    return self._call_on(connection, command, deadline)
+            except _Redirected:
+                continue
+            except (redis.ResponseError, redis.AuthenticationError) as error:
+                raise self._explained(error) from None
+        raise Unavailable("the servers disagree about which of them is the primary")
+
+    def _call_on(self, connection: Any, command: Callable[[Any, float], Any], deadline: float) -> Any:
+        with contextlib.ExitStack() as stack:
+            asking = False
+            for _ in range(MAX_REDIRECTIONS):
+                try:
+                    if asking:
+                        ask(connection, time_left(deadline), b"ASKING")
+                    return command(connection, time_left(deadline))
+                except redis.exceptions.NoScriptError:
+                    # Without keys, the script only enters the server's cache.
+                    ask(connection, time_left(deadline), b"EVAL", SCRIPT, b"0")
+                except redis.exceptions.MovedError as error:
+                    self._servers.primary = (error.host or connection.host, error.port)
+                    raise _Redirected from None
+                except redis.exceptions.AskError as error:
+                    # The slot is being migrated, and the redirection is valid for this command only.
+                    target = (error.host or connection.host, error.port)
+                    connection, asking = stack.enter_context(self._servers.visit(target, time_left(deadline))), True
+                except redis.ResponseError as error:
+                    if not str(error).startswith(_UNCONFIRMED):
+                        raise
+                    self._confirm(connection, str(error).removeprefix(_UNCONFIRMED).encode(), deadline)
+        raise _Redirected
+
+    def _confirm(self, connection: Any, topology: bytes, deadline: float) -> None:
+        if not self._servers.confirm(address_of(connection), topology, deadline):
+            self._topology = self._unconfirmed
+            raise _Redirected
+        self._topology = topology
+
+    def _explained(self, error: Exception) -> Exception:
+        message = str(error)
+        if isinstance(error, redis.AuthenticationError):
+            return AuthenticationError(message, "check the user and the password")
+        if isinstance(error, redis.ReadOnlyError):
+            self._servers.look_elsewhere()
+            return Unavailable("this server is a replica; the URL must name the primary")
+        if isinstance(error, _NOT_RUN):
+            return Unavailable(message)
+        if isinstance(error, redis.exceptions.NoPermissionError) or _WITHHELD.search(message):
+            return self._withheld(message)
+        if "WRONGTYPE" in message:
+            return UsageError(
+                f"the key {self._key.decode()} belongs to another program, or to an earlier version of tenure",
+                "use another namespace, or stop every process that uses the key and delete it",
+            )
+        return error
+
+    def _withheld(self, message: str) -> CoordinationError:
+        return UsageError(message, f"use a server that has these commands, and allow them: {self.setup()}")
+
+
+class _Redirected(Exception):
+    """The command has not run, and must be sent on a new connection."""

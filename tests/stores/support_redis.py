@@ -1,0 +1,96 @@
+"""Redis servers with replicas, Sentinels or in a Cluster, and short forms of a store's calls."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from tenure.stores import Document, Seen, Store, lookup
+from tests.stores.support_servers import Redis
+from tests.support import eventually
+from tests.support_cluster import free_ports
+
+TIMEOUT_S = 10.0
+PATIENCE_S = 30.0
+
+
+@contextlib.contextmanager
+def opened(url: str, namespace: str = "default") -> Iterator[Store]:
+    with contextlib.closing(lookup.find(url, namespace).store()) as store:
+        store.open(TIMEOUT_S)
+        yield store
+
+
+def document(wake: str = "") -> Document:
+    return Document(os.urandom(8).hex(), b"{}", wake=wake)
+
+
+def put(store: Store, key: str) -> Seen:
+    """Create a document."""
+    swapped, seen = store.swap(key, None, document(), TIMEOUT_S)
+    assert swapped
+    return seen
+
+
+def info(server: Redis, section: str) -> dict[str, str]:
+    return dict(line.partition(":")[::2] for line in server.ask("INFO", section).splitlines())
+
+
+def follow(replica: Redis, primary: Redis) -> None:
+    replica.ask("REPLICAOF", "127.0.0.1", primary.port)
+    await_replica(replica, primary)
+
+
+def await_replica(replica: Redis, primary: Redis) -> None:
+    """Wait until the replica has everything that the primary has now."""
+    marker = os.urandom(8).hex()
+    primary.ask("SET", "marker", marker)
+    eventually(lambda: replica.answers() and replica.ask("GET", "marker") == marker, PATIENCE_S, "the replica follows")
+    online = f"port={replica.port},state=online"
+    eventually(lambda: online in primary.ask("INFO", "replication"), PATIENCE_S, "the replica is online")
+
+
+@contextlib.contextmanager
+def watched(sentinels: int = 1) -> Iterator[list[Redis]]:
+    """A primary, its replica, and Sentinels that know both as the service ``shop``."""
+    with contextlib.ExitStack() as stack:
+        primary, replica = (stack.enter_context(Redis().running()) for _ in range(2))
+        follow(replica, primary)
+        monitor = f"sentinel monitor shop 127.0.0.1 {primary.port} 1"
+        watchers = [stack.enter_context(Redis(monitor, sentinel=True).running()) for _ in range(sentinels)]
+        eventually(
+            lambda: all(
+                f"'master-port', '{primary.port}'" in str(each.ask("SENTINEL", "replicas", "shop")) for each in watchers
+            ),
+            PATIENCE_S,
+            "the Sentinels know the replica",
+        )
+        yield [primary, replica, *watchers]
+
+
+def sentinel_url(*sentinels: Redis) -> str:
+    return f"redis+sentinel://{','.join(f'127.0.0.1:{each.port}' for each in sentinels)}/shop"
+
+
+@contextlib.contextmanager
+def cluster() -> Iterator[tuple[Any, Any]]:
+    """A Cluster of two primaries. The first has no slot, and the second has them all."""
+    buses = free_ports(2)
+    with contextlib.ExitStack() as stack:
+        empty, full = (
+            stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses
+        )
+        full.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        empty.ask("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
+        eventually(
+            lambda: (
+                all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full))
+                and f":{empty.port}@" in full.ask("CLUSTER", "NODES")
+                and "handshake" not in full.ask("CLUSTER", "NODES")
+            ),
+            PATIENCE_S,
+            "the Cluster is formed",
+        )
+        yield empty, full

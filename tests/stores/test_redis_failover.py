@@ -1,0 +1,150 @@
+"""The Redis provider follows Sentinel's failovers and a Cluster's redirections."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+
+from tenure.errors import Unavailable
+from tenure.stores import Store
+from tests.stores.support_providers import frozen
+from tests.stores.support_redis import (
+    PATIENCE_S,
+    TIMEOUT_S,
+    await_replica,
+    cluster,
+    document,
+    info,
+    opened,
+    put,
+    sentinel_url,
+    watched,
+)
+from tests.stores.support_servers import Redis
+from tests.support import eventually
+
+KEY = "tenure:default"
+
+
+def holds(server: Redis, key: str) -> bool:
+    return bool(server.ask("ZLEXCOUNT", KEY, f"[{key} ", f"({key}!"))
+
+
+def promote(replica: Redis, primary: Redis) -> None:
+    """Take the first step of a failover, which no Sentinel has announced yet."""
+    replica.ask("REPLICAOF", "NO", "ONE")
+    eventually(lambda: info(primary, "replication")["connected_slaves"] == "0", PATIENCE_S, "the replica has left")
+
+
+def announce(sentinel: Redis, primary: Redis) -> None:
+    sentinel.ask("SENTINEL", "remove", "shop")
+    sentinel.ask("SENTINEL", "monitor", "shop", "127.0.0.1", primary.port, 1)
+
+
+@contextlib.contextmanager
+def listening(store: Store) -> Iterator[tuple[Future[None], queue.SimpleQueue[str]]]:
+    heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+    with ThreadPoolExecutor(1) as thread, contextlib.closing(store):
+        listener = thread.submit(store.listen, lambda key, _: heard.put(key))
+        assert heard.get(timeout=TIMEOUT_S) == ""
+        yield listener, heard
+
+
+def test_old_primary_is_not_used_between_the_promotion_and_its_announcement() -> None:
+    with watched() as (primary, replica, sentinel), opened(sentinel_url(sentinel)) as store:
+        old = put(store, "n/before").epoch
+        await_replica(replica, primary)
+        promote(replica, primary)
+        with pytest.raises(Unavailable, match="failover"):
+            put(store, "n/during")
+        with pytest.raises(Unavailable, match="failover"), opened(sentinel_url(sentinel)):
+            pass
+        announce(sentinel, replica)
+        assert put(store, "n/during").epoch != old
+        assert (holds(primary, "n/during"), holds(replica, "n/during")) == (False, True)
+
+
+def test_sentinels_that_lag_or_are_down_are_passed_over() -> None:
+    with watched(3) as (primary, replica, lagging, dead, informed):
+        with opened(sentinel_url(lagging, dead, informed)) as store:
+            dead.stop()
+            promote(replica, primary)
+            announce(informed, replica)
+            put(store, "n/a")
+        assert (holds(primary, "n/a"), holds(replica, "n/a")) == (False, True)
+
+
+def test_primary_is_still_used_when_its_replica_and_all_sentinels_die() -> None:
+    with watched() as (primary, replica, sentinel), opened(sentinel_url(sentinel)) as store:
+        epoch = put(store, "n/a").epoch
+        sentinel.stop()
+        replica.stop()
+        eventually(lambda: info(primary, "replication")["connected_slaves"] == "0", PATIENCE_S, "the replica is gone")
+        assert put(store, "n/b").epoch == epoch
+        store.refresh(TIMEOUT_S)
+
+
+def test_refresh_finds_a_failover_that_the_old_primary_cannot_see_and_the_listener_follows() -> None:
+    with watched() as (primary, _, sentinel), Redis().running() as successor, opened(sentinel_url(sentinel)) as store:
+        with listening(store) as (listener, _):
+            announce(sentinel, successor)
+            store.refresh(TIMEOUT_S)
+            put(store, "n/a")
+            assert isinstance(listener.exception(PATIENCE_S), Unavailable)
+        assert (holds(primary, "n/a"), holds(successor, "n/a")) == (False, True)
+
+
+def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Redis().running() as server, opened(server.url) as store, listening(store) as (listener, heard):
+        server.ask("CONFIG", "RESETSTAT")
+        monkeypatch.setattr("tenure.stores.providers.redis.LISTENER_PING_S", 0.0)
+        eventually(lambda: "cmdstat_ping" in info(server, "commandstats"), PATIENCE_S, "the listener pings")
+        monkeypatch.undo()
+        store.swap("n/a", None, document(wake="waiter"), TIMEOUT_S)
+        assert heard.get(timeout=TIMEOUT_S) == "n/a"
+        with frozen(server):
+            monkeypatch.setattr("tenure.stores.providers.redis.LISTENER_PING_S", 0.0)
+            assert isinstance(listener.exception(PATIENCE_S), TimeoutError)
+
+
+@pytest.mark.long
+def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
+    with cluster() as (target, source), opened(source.url) as store:
+        slot = source.ask("CLUSTER", "KEYSLOT", KEY)
+        source_id, target_id = source.ask("CLUSTER", "MYID"), target.ask("CLUSTER", "MYID")
+        stages = [
+            (target, "CLUSTER", "SETSLOT", slot, "IMPORTING", source_id),
+            (source, "CLUSTER", "SETSLOT", slot, "MIGRATING", target_id),
+            (source, "MIGRATE", "127.0.0.1", target.port, KEY, 0, 5000),
+            (target, "CLUSTER", "SETSLOT", slot, "NODE", target_id),
+            (source, "CLUSTER", "SETSLOT", slot, "NODE", target_id),
+        ]
+        for number, (node, *command) in enumerate(stages):
+            node.ask(*command)
+            put(store, f"n/{number}")
+            with opened(target.url) as newcomer:
+                assert len(newcomer.scan("n/", None, TIMEOUT_S)[0]) == number + 1
+        assert holds(target, "n/0")
+
+
+@pytest.mark.long
+def test_cluster_failover_is_followed_and_starts_an_epoch() -> None:
+    with cluster() as (replica, primary), opened(primary.url) as store:
+        before = put(store, "n/a")
+        replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
+        eventually(
+            lambda: (
+                info(replica, "replication").get("master_link_status") == "up"
+                and "slave" in primary.ask("CLUSTER", "NODES")
+            ),
+            PATIENCE_S,
+            "the replica follows",
+        )
+        replica.ask("CLUSTER", "FAILOVER")
+        eventually(lambda: info(primary, "replication")["role"] == "slave", PATIENCE_S, "the nodes have swapped roles")
+        after = store.read("n/a", TIMEOUT_S)
+        assert (after.version, after.epoch != before.epoch) == (before.version, True)
