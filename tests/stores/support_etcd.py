@@ -16,12 +16,8 @@ class Etcd(Server):
         self.address = f"http{'s' * tls}://127.0.0.1:{self.port}"
         self.url = f"etcd://127.0.0.1:{self.port}"
         self.command = ["etcd", "--listen-client-urls", self.address, "--advertise-client-urls", self.address]
-        self.command += [
-            "--listen-peer-urls",
-            f"http://127.0.0.1:{free_ports(1)[0]}",
-            "--heartbeat-interval=20",
-            "--election-timeout=200",
-        ]
+        self.peer = f"http://127.0.0.1:{free_ports(1)[0]}"
+        self.command += ["--listen-peer-urls", self.peer, "--heartbeat-interval=20", "--election-timeout=200"]
         self.command += ["--cert-file=server.pem", "--key-file=server.pem"] * tls
 
     def ask(self, *words: Any) -> Any:

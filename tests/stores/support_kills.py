@@ -1,4 +1,4 @@
-"""The test that every provider passes against its real server: three processes on one name, under kills, freezes and a restart."""
+"""Tests that providers share: three processes compete for one name while processes and servers are killed."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from tests.stores.support_servers import Server
 from tests.support import eventually
 
 PROGRAM = Path(__file__).with_name("program_holder.py")
-PATIENCE_S = 30.0
+PATIENCE_S = 60.0
+HOLDERS = 3
 
 
 class Note(NamedTuple):
@@ -23,43 +25,92 @@ class Note(NamedTuple):
     pid: int
 
 
-def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object] | None) -> None:
-    """``restart`` kills the server and starts it again at the same URL. Give a store that can forget a short ``grace``."""
-    path = directory / "notes"
-    path.touch()
+class Holders:
+    """Processes that compete for one name, and the notes that they write while they hold it."""
 
-    def notes() -> list[Note]:
-        lines = [line.split() for line in path.read_text().split("\n")[:-1]]
+    def __init__(self, url: str, directory: Path, stack: contextlib.ExitStack) -> None:
+        self._url, self._stack, self._path = url, stack, directory / "notes"
+        self._path.touch()
+        for _ in range(HOLDERS):
+            self.start()
+
+    def start(self) -> None:
+        process = self._stack.enter_context(subprocess.Popen([sys.executable, PROGRAM, self._url, self._path]))
+        self._stack.callback(process.kill)
+
+    def notes(self) -> list[Note]:
+        lines = [line.split() for line in self._path.read_text().split("\n")[:-1]]
         return sorted(Note(float(at), int(token), int(pid)) for at, token, pid in lines)
 
-    def next_holder() -> Note:
-        known = {note.token for note in notes()}
-        eventually(lambda: any(note.token not in known for note in notes()), PATIENCE_S, "the name is granted again")
-        return notes()[-1]
+    def await_next(self) -> Note:
+        known = {note.token for note in self.notes()}
+        eventually(lambda: {note.token for note in self.notes()} - known, PATIENCE_S, "the name is granted again")
+        return self.notes()[-1]
 
+    def await_all(self) -> None:
+        """Wait until each process has held the name with a new token."""
+        known = {note.token for note in self.notes()}
+        eventually(
+            lambda: len({note.pid for note in self.notes() if note.token not in known}) == HOLDERS,
+            PATIENCE_S,
+            "every process has held the name again",
+        )
+
+    def check(self) -> None:
+        notes = self.notes()
+        tokens = [note.token for note in notes]
+        assert tokens == sorted(tokens), "a holder worked after its successor had begun, or a token fell"
+        assert len({(note.token, note.pid) for note in notes}) == len(set(tokens)), "two processes had one token"
+
+
+def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object] | None) -> None:
+    """``restart`` kills the server and starts it again at the same URL. A store that can lose writes needs a short ``grace``."""
     with contextlib.ExitStack() as stack:
-
-        def start() -> None:
-            process = stack.enter_context(subprocess.Popen([sys.executable, str(PROGRAM), url, str(path)]))
-            stack.callback(process.kill)
-
-        for _ in range(3):
-            start()
-        os.kill(next_holder().pid, signal.SIGKILL)
-        start()
-        frozen = next_holder().pid
+        holders = Holders(url, directory, stack)
+        os.kill(holders.await_next().pid, signal.SIGKILL)
+        holders.start()
+        frozen = holders.await_next().pid
         os.kill(frozen, signal.SIGSTOP)
-        next_holder()
+        holders.await_next()
         os.kill(frozen, signal.SIGCONT)
         if restart is not None:
-            next_holder()
+            holders.await_next()
             restart()
-        thawed = notes()[-1].at
-        eventually(
-            lambda: len({note.pid for note in notes() if note.at > thawed}) == 3,
-            PATIENCE_S,
-            "all three have held the name since",
-        )
-    tokens = [note.token for note in notes()]
-    assert tokens == sorted(tokens), "a holder worked after its successor had begun, or a token fell"
-    assert len({(note.token, note.pid) for note in notes()}) == len(set(tokens)), "two processes had one token"
+        holders.await_all()
+    holders.check()
+
+
+def survives_the_loss_of_its_leader(
+    members: Sequence[Server], leads: Callable[[Any], bool], url: Callable[[str], str], directory: Path
+) -> None:
+    """Kill the leader of a running cluster under load, let it rejoin, and kill the next leader too.
+
+    Args:
+        members: the servers.
+        leads: asks a member whether it is the leader.
+        url: makes the store's URL from the members' addresses. The first leader comes first, so all processes use it.
+        directory: for the notes.
+    """
+
+    def leader() -> Server:
+        found: list[Server] = []
+
+        def elected() -> bool:
+            with contextlib.suppress(Exception):
+                found[:] = filter(leads, members)
+            return len(found) == 1
+
+        eventually(elected, PATIENCE_S, "the cluster has one leader")
+        return found[0]
+
+    first = leader()
+    hosts = ",".join(f"127.0.0.1:{each.port}" for each in sorted(members, key=lambda each: each is not first))
+    with contextlib.ExitStack() as stack:
+        holders = Holders(url(hosts), directory, stack)
+        holders.await_all()
+        first.stop()
+        holders.await_all()
+        first.start()
+        leader().stop()
+        holders.await_all()
+    holders.check()

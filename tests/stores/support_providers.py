@@ -6,11 +6,13 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import ssl
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ import tenure
 from tenure.testing import StoreContract
 from tests.stores.support_kills import one_holder_at_a_time
 from tests.stores.support_servers import Server
+from tests.support import eventually
 
 PASSWORD = "hunter2-secret"
 
@@ -77,11 +80,23 @@ def frozen(server: Server) -> Iterator[None]:
         server.process.send_signal(signal.SIGCONT)
 
 
+def connections_to(server: Server) -> set[int]:
+    """The local ports of this process's connections to a server."""
+    ports = set()
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with contextlib.suppress(OSError, IndexError), socket.fromfd(descriptor, socket.AF_INET, 0) as duplicate:
+            if duplicate.getpeername()[1] == server.port:
+                ports.add(duplicate.getsockname()[1])
+    return ports
+
+
 class ServerContract(StoreContract):
     """The contract, and the faults of a server. The fixture ``server`` has a ``url``."""
 
     restarts = True
     gives_up_s = 2.0
+    # Connections that the client library keeps for itself.
+    monitors = 0
 
     @pytest.fixture
     def store_url(self, server: Any) -> str:
@@ -95,6 +110,15 @@ class ServerContract(StoreContract):
                     store.read("n/a", 0.3)
                 assert "time" in repr(caught.value).lower()
                 assert time.monotonic() - began < self.gives_up_s
+            assert store.read("n/a", 10.0).value is None
+
+    def test_connections_are_reused_and_all_but_one_are_closed_when_idle(self, server: Any) -> None:
+        others = connections_to(server)
+        with self.opened(server.url) as store, ThreadPoolExecutor(store.max_connections) as threads:
+            list(threads.map(lambda _: store.read("n/a", 10.0), range(40)))
+            assert len(connections_to(server) - others) <= store.max_connections + self.monitors
+            store.trim()
+            eventually(lambda: len(connections_to(server) - others) <= 1 + self.monitors, 20.0, "the rest are closed")
             assert store.read("n/a", 10.0).value is None
 
     def test_one_holder_at_a_time_under_kills_freezes_and_a_restart(self, server: Any, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -46,10 +46,16 @@ class Server:
             return True
         return False
 
-    def start(self) -> None:
+    def launch(self) -> None:
         self.process = subprocess.Popen(
             self.command, user=self.user, cwd=self.home, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
+
+    def start(self) -> None:
+        self.launch()
+        self.await_answer()
+
+    def await_answer(self) -> None:
         eventually(self.answers, self.patience_s, f"{self.command[0]} answers")
 
     def stop(self) -> None:
@@ -64,12 +70,21 @@ class Server:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Any]:
-        try:
-            self.start()
+        with running_together([self]):
             yield self
-        finally:
-            self.stop()
-            shutil.rmtree(self.home)
+
+
+@contextlib.contextmanager
+def running_together(servers: Sequence[Server]) -> Iterator[None]:
+    """Launch all servers before waiting for any, because a member of a cluster may need the others to answer."""
+    with contextlib.ExitStack() as stack:
+        for server in servers:
+            stack.callback(shutil.rmtree, server.home)
+            stack.callback(server.stop)
+            server.launch()
+        for server in servers:
+            server.await_answer()
+        yield
 
 
 class Postgres(Server):

@@ -12,6 +12,7 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
+from tests.stores.support_kills import survives_the_loss_of_its_leader
 from tests.stores.support_providers import (
     PASSWORD,
     ServerContract,
@@ -20,21 +21,27 @@ from tests.stores.support_providers import (
     refusal,
     take_and_release,
 )
-from tests.stores.support_servers import Server
+from tests.stores.support_servers import Server, running_together
 from tests.support_cluster import free_ports
 from tests.support_required import needs
 
 
 class Consul(Server):
-    def __init__(self) -> None:
+    """``first``: the member whose cluster this one joins."""
+
+    def __init__(self, size: int = 1, first: Consul | None = None) -> None:
         super().__init__()
-        self.authority = certificates(self.home)
+        self.authority: str = first.authority if first else certificates(self.home)
+        pem = self.authority.replace("ca.crt", "server.pem")
         self.url = f"consul+https://127.0.0.1:{self.port}?ca_file={self.authority}"
         ports = dict(
             zip(("server", "serf_lan"), free_ports(2), strict=True), https=self.port, http=-1, dns=-1, serf_wan=-1
         )
+        self.gossip: str = f"127.0.0.1:{ports['serf_lan']}"
         settings = {
-            "ports": ports, "cert_file": "server.pem", "key_file": "server.pem", "disable_update_check": True,
+            "node_name": f"node-{self.port}", "bootstrap_expect": size, "retry_interval": "1s",
+            "retry_join": [first.gossip] if first else [],
+            "ports": ports, "cert_file": pem, "key_file": pem, "disable_update_check": True,
             "performance": {"raft_multiplier": 1}, "primary_datacenter": "dc1",
             "acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": "admin"}},
         }  # fmt: skip
@@ -43,7 +50,6 @@ class Consul(Server):
             "consul",
             "agent",
             "-server",
-            "-bootstrap",
             "-bind=127.0.0.1",
             "-data-dir=data",
             "-config-file=consul.json",
@@ -93,3 +99,17 @@ def test_token_that_has_worked_and_is_unknown_now_is_an_outage(server: Consul) -
         )
         with pytest.raises(tenure.Unavailable, match="ACL not found"):
             store.read("n/a", 10.0)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+    def leads(member: Consul) -> bool:
+        return bool(member.ask("agent/self", None)["Stats"]["consul"]["leader"] == "true")
+
+    needs("consul", "urllib3", "consul")
+    first = Consul(3)
+    members = [first, Consul(3, first), Consul(3, first)]
+    with running_together(members):
+        url = f"consul+https://{{}}?ca_file={first.authority}&token=admin"
+        survives_the_loss_of_its_leader(members, leads, url.format, tmp_path)

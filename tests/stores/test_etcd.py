@@ -5,13 +5,16 @@ from __future__ import annotations
 import base64
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
 from tests.stores.support_etcd import Etcd
+from tests.stores.support_kills import survives_the_loss_of_its_leader
 from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
+from tests.stores.support_servers import running_together
 from tests.support_cluster import free_ports
 from tests.support_required import needs
 
@@ -70,3 +73,30 @@ def test_tls_and_an_account_whose_token_ends_with_a_restart() -> None:
 )
 def test_wrong_url_gets_advice(url: str, advice: str) -> None:
     assert advice in refusal(url, tenure.UsageError)
+
+
+def test_compaction_and_defragmentation_keep_a_lease(server: Etcd) -> None:
+    with tenure.connect(server.url, namespace="maintenance") as coordinator:
+        lease = coordinator.acquire("job", lease_time=60)
+        assert lease is not None
+        revision = server.ask("maintenance/status", {})["header"]["revision"]
+        server.ask("kv/compaction", {"revision": revision, "physical": True})
+        server.ask("maintenance/defragment", {})
+        assert (coordinator.ready(), lease.release()) == (True, True)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+    def leads(member: Etcd) -> bool:
+        status = member.ask("maintenance/status", {})
+        return bool(status["leader"] == status["header"]["member_id"])
+
+    needs("etcd", "urllib3", "etcd")
+    members = [Etcd() for _ in range(3)]
+    peers = ",".join(f"{each.port}={each.peer}" for each in members)
+    for each in members:
+        each.command += [f"--name={each.port}", f"--initial-advertise-peer-urls={each.peer}"]
+        each.command += [f"--initial-cluster={peers}", "--election-timeout=1000"]
+    with running_together(members):
+        survives_the_loss_of_its_leader(members, leads, "etcd://{}".format, tmp_path)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
+from tests.stores.support_kills import survives_the_loss_of_its_leader
 from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
-from tests.stores.support_servers import Server
+from tests.stores.support_servers import Server, running_together
 from tests.support import eventually
 from tests.support_required import needs
 
@@ -48,7 +50,11 @@ def server() -> Iterator[Mongodb]:
 
 
 class TestMongodb(ServerContract):
-    pass
+    monitors = 1
+
+    @pytest.fixture(autouse=True)
+    def _short_idle_time(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("tenure.stores.providers.mongodb.IDLE_MS", 500)
 
 
 @pytest.mark.usefixtures("server")
@@ -63,3 +69,17 @@ def test_server_without_replicas_works_with_the_right_password() -> None:
         assert "readWrite" in refusal(f"{url}/other?authSource=admin", AuthenticationError)
         with tenure.connect(url) as coordinator:
             take_and_release(coordinator)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+    needs("mongodb", "pymongo", "mongod")
+    members = [Mongodb("--replSet=three", "--wiredTigerCacheSizeGB=0.25") for _ in range(3)]
+    hosts = [{"_id": number, "host": f"127.0.0.1:{each.port}"} for number, each in enumerate(members)]
+    with running_together(members):
+        settings = {"electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500}
+        members[0].ask({"replSetInitiate": {"_id": "three", "members": hosts, "settings": settings}})
+        survives_the_loss_of_its_leader(
+            members, lambda member: member.ask()["isWritablePrimary"], "mongodb://{}/shop".format, tmp_path
+        )

@@ -76,6 +76,23 @@ class TestMysql(ServerContract):
         assert [epoch.startswith(FIRST_EPOCH) for epoch in epochs] == [True, False, False]
 
 
+def test_backup_lock_and_table_rebuild_keep_the_epoch(server: Mysql) -> None:
+    with TestMysql().opened(server.url) as store:
+        epoch = store.read("n/a", 5.0).epoch
+        server.ask("FLUSH TABLES WITH READ LOCK", "UNLOCK TABLES", "FLUSH LOGS")
+        server.ask("OPTIMIZE TABLE shop.tenure_documents, shop.tenure_epoch")
+        assert store.read("n/a", 5.0).epoch == epoch
+
+
+def test_warnings_follow_the_settings(server: Mysql) -> None:
+    with TestMysql().opened(server.url) as store:
+        for value, warnings in ((2, 1), (1, 0)):
+            server.ask(f"SET GLOBAL innodb_flush_log_at_trx_commit = {value}")
+            promises = store.refresh(5.0)
+            assert promises is not None
+            assert len(promises.warnings) == warnings
+
+
 def test_replica_is_refused(server: Mysql) -> None:
     server.ask("SET GLOBAL read_only = 1")
     try:

@@ -14,8 +14,9 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
+from tests.stores.support_kills import survives_the_loss_of_its_leader
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, refusal, take_and_release
-from tests.stores.support_servers import Server
+from tests.stores.support_servers import Server, running_together
 from tests.support_cluster import free_ports
 from tests.support_required import needs
 
@@ -26,6 +27,8 @@ JARS = [
 
 
 class Zookeeper(Server):
+    patience_s = 60.0
+
     def __init__(self) -> None:
         super().__init__()
         self.authority, (self.tls_port,) = certificates(self.home), free_ports(1)
@@ -47,7 +50,18 @@ class Zookeeper(Server):
     def ask(self, *words: Any) -> Any:
         with socket.create_connection(("127.0.0.1", self.port), 1) as connection:
             connection.sendall(b"srvr")
-            assert b"Zookeeper version" in connection.recv(100)
+            with connection.makefile() as reply:
+                status = reply.read()
+        assert "Zookeeper version" in status
+        return status
+
+    def join(self, number: int, peers: list[str]) -> None:
+        """Configure this server as a member of an ensemble."""
+        Path(self.home, "data").mkdir()
+        Path(self.home, "data/myid").write_text(str(number))
+        with open(f"{self.home}/zoo.cfg", "a") as settings:
+            settings.write("\n".join(["", "tickTime=1000", "initLimit=20", "syncLimit=5", *peers]))
+        self.command[-2] = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 
 
 @pytest.fixture(scope="module")
@@ -75,3 +89,17 @@ def test_tls_works_and_only_the_creator_may_use_the_nodes(server: Zookeeper, cap
         server.url.replace(PASSWORD, PASSWORD * 2), AuthenticationError
     )
     assert PASSWORD not in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+    needs("zookeeper", "kazoo", "java", JARS[0])
+    members = [Zookeeper() for _ in range(3)]
+    peers = ["server.{}=127.0.0.1:{}:{}".format(number, *free_ports(2)) for number in (1, 2, 3)]
+    for number, member in enumerate(members, 1):
+        member.join(number, peers)
+    with running_together(members):
+        survives_the_loss_of_its_leader(
+            members, lambda member: "Mode: leader" in member.ask(), "zookeeper://{}".format, tmp_path
+        )

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from email.utils import parsedate_to_datetime
 from typing import Any, NamedTuple
 
 import urllib3
 
 from tenure.core.errors import Unavailable, UsageError
-from tenure.stores.connections import share
+from tenure.stores.connections import Connections, share
 
 
 class Reply(NamedTuple):
@@ -35,46 +35,49 @@ class Reply(NamedTuple):
 
 
 class Servers:
-    """Sends each request to one of several equal servers. After a failure, the next request goes to the next server."""
+    """Sends each request to one of several equal servers. After a failure, the next request goes to the next server.
 
-    def __init__(self, urls: Sequence[str], pool: urllib3.PoolManager) -> None:
+    Args:
+        urls: the servers.
+        make_pool: returns a urllib3 pool. Each serves one request at a time, and so holds one connection, because
+            urllib3 cannot close only some of a pool's idle connections.
+    """
+
+    def __init__(self, urls: Sequence[str], make_pool: Callable[[], urllib3.PoolManager]) -> None:
         self._urls = urls
-        self._pool = pool
+        self._pools = Connections(lambda _: make_pool(), urllib3.PoolManager.clear)
         self._at = 0
-        self._closed = False
 
     def ask(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:
         """Raises Unavailable if no connection could be opened."""
         at, failed = self._at, True
         try:
-            response = self._pool.urlopen(
-                method,
-                self._urls[at] + path,
-                body=None if body is None else json.dumps(body).encode(),
-                headers={"Content-Type": "application/json", "User-Agent": "tenure", **headers},
-                timeout=urllib3.Timeout(total=share(timeout, len(self._urls))),
-                retries=False,
-                redirect=False,
-            )
-            failed = response.status >= 500
+            with self._pools.lend(timeout) as pool:
+                response = pool.urlopen(
+                    method,
+                    self._urls[at] + path,
+                    body=None if body is None else json.dumps(body).encode(),
+                    headers={"Content-Type": "application/json", "User-Agent": "tenure", **headers},
+                    timeout=urllib3.Timeout(total=share(timeout, len(self._urls))),
+                    retries=False,
+                    redirect=False,
+                )
+                if failed := response.status >= 500:
+                    pool.clear()
         except urllib3.exceptions.ConnectTimeoutError as error:
             raise Unavailable(f"cannot connect to {self._urls[at]}: {error.__cause__ or 'timed out'}") from None
         finally:
             if failed:
                 self._at = (at + 1) % len(self._urls)
-            if failed or self._closed:
-                self._disconnect()
         text = response.data.decode(errors="replace")
         found = json.loads(text) if text.startswith(("{", "[")) else {"message": text}
         return Reply(response.status, found, response.headers.get("Date", ""))
 
-    def close(self) -> None:
-        self._closed = True
-        self._disconnect()
+    def trim(self) -> None:
+        self._pools.trim()
 
-    def _disconnect(self) -> None:
-        """A pool closes its connections when its last request has ended."""
-        self._pool.clear()
+    def close(self) -> None:
+        self._pools.close()
 
 
 def servers(
@@ -87,9 +90,7 @@ def servers(
     if not all(each.host for each in addresses):
         raise UsageError("the URL names no host", f"give one, such as 127.0.0.1:{port}")
     urls = [f"{'https' if tls else 'http'}://{each.host}:{each.port or port}" for each in addresses]
-    return Servers(
-        urls, urllib3.PoolManager(len(urls), maxsize=4, ca_certs=authority, cert_file=certificate, key_file=key)
-    )
+    return Servers(urls, lambda: urllib3.PoolManager(1, ca_certs=authority, cert_file=certificate, key_file=key))
 
 
 def encoded(data: bytes) -> str:

@@ -102,5 +102,8 @@ class ConsulStore(Store):
             entry["Key"].removeprefix(self._prefix).replace("~", "/"): _seen(entry, None) for entry in entries
         }, None
 
+    def trim(self) -> None:
+        self._servers.trim()
+
     def close(self) -> None:
         self._servers.close()

@@ -82,7 +82,7 @@ class DynamodbStore(Store):
                 connect_timeout=TIMEOUT_S,
                 read_timeout=TIMEOUT_S,
                 retries={"total_max_attempts": 1},
-                max_pool_connections=4,
+                max_pool_connections=self.max_connections,
             )
             try:
                 session = boto3.Session(
@@ -149,6 +149,10 @@ class DynamodbStore(Store):
             **({} if cursor is None else {"ExclusiveStartKey": cursor}),
         )
         return {item["sk"]["S"]: _seen(item, None) for item in page["Items"]}, page.get("LastEvaluatedKey")
+
+    def trim(self) -> None:
+        # boto3 can only close all its idle connections. The next request opens a new one.
+        self.close()
 
     def close(self) -> None:
         if self._client is not None:

@@ -119,5 +119,8 @@ class EtcdStore(Store):
         }
         return found, max(found) + "\0" if page.get("more") else None
 
+    def trim(self) -> None:
+        self._servers.trim()
+
     def close(self) -> None:
         self._servers.close()

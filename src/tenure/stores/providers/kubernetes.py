@@ -105,7 +105,6 @@ class KubernetesStore(Store):
     def open(self, timeout: float) -> Promises:
         if self._server is None:
             configuration = self._configuration = Configuration()
-            configuration.connection_pool_maxsize = 4
             try:
                 default = self._configure(configuration)
             except Exception as error:
@@ -115,7 +114,9 @@ class KubernetesStore(Store):
                     f"no cluster is configured: {reason}", "mount the pod's service account, or set KUBECONFIG"
                 ) from None
             self._leases = f"/apis/coordination.k8s.io/v1/namespaces/{self._kubernetes_namespace or default}/leases"
-            self._server = Servers([configuration.host.rstrip("/")], RESTClientObject(configuration).pool_manager)
+            self._server = Servers(
+                [configuration.host.rstrip("/")], lambda: RESTClientObject(configuration).pool_manager
+            )
         self.read("root", timeout)
         unchecked = "The API server's certificate is not checked. Remove insecure-skip-tls-verify from the kubeconfig."
         return Promises(
@@ -187,6 +188,10 @@ class KubernetesStore(Store):
             if key.startswith(prefix) and lease["metadata"]["name"] == self._name(key):
                 found[key] = _seen(lease, None)
         return found, page["metadata"].get("continue") or None
+
+    def trim(self) -> None:
+        if self._server is not None:
+            self._server.trim()
 
     def close(self) -> None:
         if self._server is not None:

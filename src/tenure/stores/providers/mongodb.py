@@ -20,6 +20,8 @@ with extra("mongodb"):
     from pymongo.read_concern import ReadConcern
 
 PAGE: Final = 250
+# PyMongo cannot close idle connections on request, so there is no ``trim``. It closes them after this time.
+IDLE_MS = 10_000
 _UNAUTHORIZED, _WRONG_PASSWORD = 13, 18
 
 
@@ -56,7 +58,10 @@ class MongodbStore(Store):
                     connect=False,
                     tz_aware=True,
                     minPoolSize=0,
-                    maxPoolSize=4,
+                    maxPoolSize=self.max_connections,
+                    maxIdleTimeMS=IDLE_MS,
+                    # Streaming would take two monitoring connections to each member instead of one.
+                    serverMonitoringMode="poll",
                     retryWrites=False,
                     retryReads=False,
                 )

@@ -106,6 +106,10 @@ class MysqlStore(Store):
                 for table in TABLES:
                     cursor.execute(table)
             self._read(cursor, "root")
+        return self.refresh(timeout)
+
+    def refresh(self, timeout: float) -> Promises:
+        with self._cursor(timeout) as cursor:
             cursor.execute(
                 "SHOW GLOBAL VARIABLES WHERE variable_name IN ('innodb_flush_log_at_trx_commit', 'wsrep_on')"
             )
@@ -189,6 +193,9 @@ class MysqlStore(Store):
                 key.decode(): Seen(value, version.decode(), None, epoch) for key, value, version in rows.fetchall()
             }
         return found, max(found) if len(found) == PAGE else None
+
+    def trim(self) -> None:
+        self._connections.trim()
 
     def close(self) -> None:
         self._connections.close()

@@ -140,5 +140,8 @@ class ZookeeperStore(Store):
         with self._client(timeout) as client:
             client.delete_async(self._parent).get(timeout=timeout)
 
+    def trim(self) -> None:
+        self._connections.trim()
+
     def close(self) -> None:
         self._connections.close()
