@@ -10,7 +10,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, ParamSpec
+from typing import TYPE_CHECKING, ParamSpec, cast
 
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
@@ -31,7 +31,7 @@ def names_nodes(target: object) -> bool:
         return True
     if lookup.is_url(target) or target.strip() == "local":
         return False
-    if "unix:" not in target and re.search("[@=]|://", target):
+    if re.search("[@=]|://", re.sub("unix:(?!//[^/])[^,]*", "", target)):
         raise UsageError(
             "the target is neither host:port nor a URL", "give a URL such as postgresql://user:password@host/database"
         )
@@ -39,7 +39,7 @@ def names_nodes(target: object) -> bool:
 
 
 def connect(
-    target: str | Iterable[str] | None = None,
+    target: str | Iterable[str] | object = None,
     *,
     namespace: str | None = None,
     secret: Secret = None,
@@ -55,6 +55,7 @@ def connect(
     Args:
         target: the URL of a store, ``"local"`` for ``tenure.local()``, or raft nodes: ``"host:port,host:port"``, ``"unix:/path"``, or a
             sequence of such. Name all nodes: a client that knows only one loses its leases if that one fails. None: ``TENURE_CONNECT``.
+            A URL may also be an object, such as pydantic's ``PostgresDsn`` or SQLAlchemy's ``engine.url``.
             For raft nodes, ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and ``_CA`` then stand in for ``secret`` and ``tls``.
         namespace: keeps applications apart that share a store. None: the URL's parameter ``namespace``, or ``"default"``.
         secret: the raft group's secret, or a mapping from roles to secrets, of which the client uses that of ``role``. None: no secret.
@@ -73,6 +74,7 @@ def connect(
         AuthenticationError: the store, or every node, refused this client.
         ProtocolError: something answered at every address, but no node of this version.
     """
+    target = lookup.unwrap(target)
     by_environment = target is None
     if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
         raise UsageError(
@@ -97,7 +99,9 @@ def connect(
 
     if by_environment:
         secret, tls = _credentials(secret, tls)
-    return connect_to_nodes(target, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
+    return connect_to_nodes(
+        cast("Iterable[str]", target), secret=secret, tls=tls, timeout=timeout, role=role, wait=wait
+    )
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:

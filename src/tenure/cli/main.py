@@ -105,7 +105,10 @@ def _run(argv: list[str], prog: str) -> int:
     try:
         return _dispatch(argv, prog)
     except UsageError as error:
-        return report_error(error, EXIT_USAGE)
+        from tenure.stores.lookup import mask_urls
+
+        # The message may quote a URL that was passed in the wrong place.
+        return report_error(UsageError(mask_urls(error.detail), error.hint), EXIT_USAGE)
     except (Unavailable, Indeterminate) as error:
         return report_error(error, EXIT_UNAVAILABLE)
     except CoordinationError as error:

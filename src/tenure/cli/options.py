@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -71,6 +72,9 @@ class Parser(argparse.ArgumentParser):
         surplus = message.removeprefix("unrecognized arguments: ")
         if self.surplus and surplus != message and not surplus.startswith("-"):
             raise UsageError(f"{surplus!r} is not expected here", self.surplus)
+        if surplus != message and surplus.startswith("-"):
+            # The value of a misspelt option may be a password.
+            message = f"unrecognized arguments: {re.split('[ =]', surplus)[0]}"
         raise UsageError(message, f"'{self.prog} --help' shows what is accepted")
 
     def add_options(self, options: Sequence[Option]) -> None:

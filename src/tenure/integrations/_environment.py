@@ -20,7 +20,7 @@ KEYS: Final = ("NAMESPACE", *(option.dest.upper() for option in CLIENT if not op
 
 
 def checked(settings: object) -> dict[str, Any]:
-    """Return the settings that are set. Raises UsageError for an unknown one."""
+    """Return the settings that are set, with URL objects as strings. Raises UsageError for an unknown one."""
     if not isinstance(settings, Mapping):
         raise UsageError(
             f"TENURE is {type(settings).__name__}", 'give a dictionary, such as {"CONNECT": "sqlite:///tenure.db"}'
@@ -28,12 +28,12 @@ def checked(settings: object) -> dict[str, Any]:
     for key in settings:
         if key not in KEYS:
             raise UsageError(f"TENURE has the unknown key {key!r}", f"use {', '.join(KEYS)}")
-    return {key: value for key, value in settings.items() if value not in (None, "")}
+    return {key: lookup.unwrap(value) for key, value in settings.items() if value not in (None, "")}
 
 
 def target_of(settings: Settings) -> Any:
     """What to connect to: a text, or a function that opens a coordinator. Empty if nothing says it."""
-    return settings.get("CONNECT") or os.environ.get(CONNECT.variable, "").strip()
+    return lookup.unwrap(settings.get("CONNECT")) or os.environ.get(CONNECT.variable, "").strip()
 
 
 def _variables(settings: Settings) -> dict[str, str]:

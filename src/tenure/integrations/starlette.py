@@ -22,6 +22,7 @@ with extra("starlette"):
     from starlette.responses import JSONResponse, Response
 
 __all__ = ["Tenure"]
+from tenure.stores import lookup
 
 READY_TIMEOUT_S: Final = 1.0
 
@@ -40,11 +41,12 @@ class Tenure(Application):
 
     def __init__(
         self,
-        target: str | Callable[[], Coordinator] | None = None,
+        target: str | Callable[[], Coordinator] | object = None,
         *,
         namespace: str | None = None,
         url: str | None = None,
     ) -> None:
+        target = lookup.unwrap(target)
         if target is not None and not isinstance(target, str) and (not callable(target) or hasattr(target, "router")):
             hint = "give a URL or a function that opens a coordinator, and write FastAPI(lifespan=jobs.lifespan)"
             raise UsageError(f"the target is {type(target).__name__}", hint)

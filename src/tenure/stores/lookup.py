@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import re
 from dataclasses import dataclass, field
-from typing import Final
-from urllib.parse import unquote
+from typing import Any, Final
+from urllib.parse import quote, unquote, unquote_plus
 
 from tenure.core.errors import UsageError
 from tenure.stores.store import MAX_CONNECTIONS, Store
@@ -33,7 +33,15 @@ PROVIDERS: Final = {
 
 # ``redis:7101`` is the address of a raft node, so a slash, a question mark or nothing must follow the colon.
 _URL: Final = re.compile(r"(?!unix:)([a-z][a-z0-9]*)(\+[a-z0-9_]+)?:(?=[/?]|$)", re.IGNORECASE)
-_SECRET_PARAMETER: Final = re.compile(r"[?&][^=&]*(?:pass|pwd|secret|token|key)[^=&]*=([^&]+)", re.IGNORECASE)
+# A value that is not percent-encoded may contain "&", so it includes the following parts that have no "=".
+_SECRET_PARAMETER: Final = re.compile(
+    r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
+)
+# The start of a URL up to the password, and the password, which ends at the last "@" or where a message has cut it off.
+_PASSWORD: Final = re.compile(r"([a-z0-9+_]+:/{1,2}[^:/]*:)(.*)(?=@|['\"]…)", re.IGNORECASE | re.DOTALL)
+_HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
+_AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
+_ENCODE: Final = "percent-encode special characters in its password, for example / as %2F and @ as %40"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,22 +72,41 @@ class Target:
             raise type(error)(self.redact(error.detail), self.redact(error.hint)) from None
         except ValueError:
             # The message may quote any part of the URL.
-            raise UsageError(
-                f"the URL of {self.shown} cannot be read", "percent-encode special characters in its password"
-            ) from None
+            raise UsageError(f"the URL of {self.shown} cannot be read", _ENCODE) from None
         store.max_connections = self.max_connections
         return store
 
     def redact(self, text: str) -> str:
         """Return ``text`` without the secrets of the URL."""
-        credentials = self.url.partition("://")[2].rpartition("@")[0]
-        password = credentials.partition(":")[2]
-        secrets = {password, *_SECRET_PARAMETER.findall(self.url)}
-        # A client library cuts a password that is not percent-encoded into pieces, and quotes one of them as a host or a parameter.
-        secrets |= {piece for piece in re.split("[@/?#:&=,]", password) if len(piece) > 2}
-        for secret in sorted({*secrets, *map(unquote, secrets)} - {""}, key=len, reverse=True):
+        password = found[2] if (found := _PASSWORD.match(self.url)) else ""
+        secrets = {password, *(value for _, value in _SECRET_PARAMETER.findall(self.url))}
+        # A client library may cut a secret into pieces, and quote one as a parameter or as a host in lower case.
+        pieces = {piece for secret in secrets for piece in re.split("[@/?#:&=,]", secret) if len(piece) > 2} - secrets
+        secrets |= {*pieces, *map(str.lower, pieces)}
+        secrets |= {*map(unquote, secrets), *map(unquote_plus, secrets)}
+        secrets |= {repr(secret)[1:-1] for secret in secrets}
+        for secret in sorted(secrets - {""}, key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
+
+
+def mask_urls(text: str) -> str:
+    """Return ``text`` without the passwords of any URLs in it, for messages that quote a user's input."""
+    return _SECRET_PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1***", text))
+
+
+def unwrap(target: Any) -> Any:
+    """Return the string, including the password, of a URL object such as pydantic's or SQLAlchemy's.
+
+    Any other value is returned unchanged.
+    """
+    if hasattr(target, "get_secret_value"):
+        target = target.get_secret_value()
+    if hasattr(target, "render_as_string"):
+        return target.render_as_string(hide_password=False)
+    if hasattr(target, "geturl"):
+        return target.geturl()
+    return str(target) if is_url(str(target)) else target
 
 
 def is_url(target: object) -> bool:
@@ -89,7 +116,7 @@ def is_url(target: object) -> bool:
 
 def find(url: str, namespace: str | None = None) -> Target:
     """Read a URL for which ``is_url`` holds. Raises UsageError."""
-    base, _, query = url.strip().partition("?")
+    base, _, query = _with_encoded_password(url.strip()).partition("?")
     scheme = base.partition(":")[0].lower()
     own: dict[str, str] = {}
     others = []
@@ -104,15 +131,28 @@ def find(url: str, namespace: str | None = None) -> Target:
     namespace = own.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):
         raise UsageError(
-            f"namespace {namespace!r} is not valid", "give 1 to 40 of a-z 0-9 _ -, beginning with a letter or digit"
+            "the namespace is not valid", "use 1 to 40 characters of a-z 0-9 _ -, beginning with a letter or digit"
         )
     if own.get("clocks", "both") not in ("both", "none"):
-        raise UsageError(f"clocks={own['clocks']} is not known", "give clocks=both or clocks=none")
+        raise UsageError("the value of clocks is not known", "use clocks=both or clocks=none")
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
     # After a question mark, an @ may end a password that is not percent-encoded, or lie inside one.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
     grace_s, limit = _grace_s(own.get("grace")), _max_connections(own.get("max_connections"))
-    return Target(rest, shown, _provider(scheme), namespace, grace_s, own.get("clocks") != "none", limit)
+    return Target(rest, mask_urls(shown), _provider(scheme), namespace, grace_s, own.get("clocks") != "none", limit)
+
+
+def _with_encoded_password(url: str) -> str:
+    """Percent-encode the password, so that no client library splits it. Raises UsageError if its end is ambiguous."""
+    scheme, slashes, rest = url.partition("//")
+    authority = scheme + slashes + re.split("[/?#]", rest)[0]
+    password = _PASSWORD.match(url)
+    if password and password.end() > len(authority) and not _AT_ONLY_IN_PARAMETERS.match(url):
+        raise UsageError("the URL cannot be read", _ENCODE)
+    if not (password := _PASSWORD.match(authority)):
+        return url
+    encoded = quote(re.sub("%(?![0-9a-fA-F]{2})", "%25", password[2]), safe="%+", errors="surrogateescape")
+    return password[1] + encoded + url[password.end() :]
 
 
 def _max_connections(text: str | None) -> int:
@@ -127,9 +167,7 @@ def _grace_s(text: str | None) -> float:
     if text is None:
         return GRACE_S
     if not re.fullmatch(r"\d+(\.\d+)?", text) or not (float(text) == 0 or 0.5 <= float(text) <= GRACE_MAX_S):
-        raise UsageError(
-            f"grace={text} is out of range", f"give 0.5 to {GRACE_MAX_S:g} seconds, or 0 for no grace period"
-        )
+        raise UsageError("grace is out of range", f"use 0.5 to {GRACE_MAX_S:g} seconds, or 0 for no grace period")
     return float(text)
 
 

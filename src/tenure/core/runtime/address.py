@@ -36,6 +36,9 @@ class Address:
         if not isinstance(text, str):
             raise UsageError(f"{what} must be a str, not {type(text).__name__}", _FORMS)
         text = text.strip()
+        if not text.startswith("unix:") and ("@" in text or "=" in text):
+            # It is not quoted, because it may be a store's URL with a password.
+            raise UsageError(f"{what} looks like a URL", _FORMS)
         if "\0" in text or not _is_text(text):
             raise UsageError(f"{what} {text!r} has a character that no address has", _FORMS)
         if text.startswith("unix:"):

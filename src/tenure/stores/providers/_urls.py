@@ -33,8 +33,6 @@ def parts(url: str, *known: str) -> Parts:
     base, _, query = url.partition("?")
     scheme, _, rest = base.partition(":")
     authority, _, path = rest.removeprefix("//").partition("/")
-    if "@" in path or ("@" in query and "=" not in query.partition("@")[0]):
-        raise ValueError("the password is not percent-encoded")
     credentials, _, hosts = authority.rpartition("@")
     user, _, password = credentials.partition(":")
     options = dict(parse_qsl(query))
