@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import ssl
+import stat
 import time
 import urllib.error
 import urllib.request
@@ -84,9 +85,11 @@ def connections_to(server: Server) -> set[int]:
     """The local ports of this process's connections to a server."""
     ports = set()
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError, IndexError), socket.fromfd(descriptor, socket.AF_INET, 0) as duplicate:
-            if duplicate.getpeername()[1] == server.port:
-                ports.add(duplicate.getsockname()[1])
+        with contextlib.suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                with socket.socket(fileno=os.dup(descriptor)) as duplicate:
+                    if duplicate.getpeername() == ("127.0.0.1", server.port):
+                        ports.add(duplicate.getsockname()[1])
     return ports
 
 

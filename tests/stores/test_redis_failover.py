@@ -6,6 +6,7 @@ import contextlib
 import queue
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -98,6 +99,17 @@ def test_refresh_finds_a_failover_that_the_old_primary_cannot_see_and_the_listen
         assert (holds(primary, "n/a"), holds(successor, "n/a")) == (False, True)
 
 
+def test_failover_back_to_a_primary_that_was_never_demoted_starts_an_epoch() -> None:
+    """Two failovers within ten seconds leave no trace on the first primary. Only Sentinel's own count shows them."""
+    with watched() as (primary, _, lagging), opened(sentinel_url(lagging)) as earlier:
+        old = put(earlier, "n/a").epoch
+        settings = (f"sentinel monitor shop 127.0.0.1 {primary.port} 1", "sentinel config-epoch shop 2")
+        with Redis(*settings, sentinel=True).running() as informed, opened(sentinel_url(informed)) as later:
+            new = put(later, "n/b").epoch
+            assert new != old
+            assert put(earlier, "n/c").epoch == put(later, "n/d").epoch == new
+
+
 def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest.MonkeyPatch) -> None:
     with Redis().running() as server, opened(server.url) as store, listening(store) as (listener, heard):
         server.ask("CONFIG", "RESETSTAT")
@@ -116,7 +128,7 @@ def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
     with cluster() as (target, source), opened(source.url) as store:
         slot = source.ask("CLUSTER", "KEYSLOT", KEY)
         source_id, target_id = source.ask("CLUSTER", "MYID"), target.ask("CLUSTER", "MYID")
-        stages = [
+        stages: list[tuple[Any, ...]] = [
             (target, "CLUSTER", "SETSLOT", slot, "IMPORTING", source_id),
             (source, "CLUSTER", "SETSLOT", slot, "MIGRATING", target_id),
             (source, "MIGRATE", "127.0.0.1", target.port, KEY, 0, 5000),

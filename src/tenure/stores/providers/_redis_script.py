@@ -6,7 +6,8 @@ ranges. Because there is only one Redis key, eviction and resharding take the wh
 
 The member ``#epoch`` records the epoch, when it began, and the server on which it was last used.
 
-``ARGV[1]`` is the topology that the client has confirmed with Sentinel, or ``*`` for any. ``ARGV[2]`` is the operation:
+``ARGV[1]`` is ``*`` without Sentinel. Otherwise it is Sentinel's configuration epoch, which rises with each failover,
+followed by the topology that the client has confirmed. ``ARGV[2]`` is the operation:
 
 - ``many``: each further argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE ID+VALUE``.
 - ``scan``: the further arguments are the two bounds and the size of the page.
@@ -32,12 +33,15 @@ end
 local replid = string.match(replication, 'master_replid:(%x+)')
 if not replid then return redis.error_reply('ERR this server reports no replication id') end
 
+local failovers = 0
 if ARGV[1] ~= '*' then
+    local count, confirmed = string.match(ARGV[1], '(%d+) (.*)')
     local topology = replid
     for host, port in string.gmatch(replication, 'ip=([^,]*),port=(%d+)') do
         topology = topology .. ' ' .. host .. ':' .. port
     end
-    if topology ~= ARGV[1] then return redis.error_reply('UNCONFIRMED ' .. topology) end
+    if topology ~= confirmed then return redis.error_reply('UNCONFIRMED ' .. topology) end
+    failovers = tonumber(count)
 end
 
 local function get(key)
@@ -53,16 +57,19 @@ end
 
 local time = redis.call('TIME')
 local mark = get('#epoch')
-local epoch, began, last_replid, last_run, last_received = string.match(mark or '', ' (%S+) (%S+) (%S+) (%S+) (%S+)')
+local epoch, began, last_replid, last_run, last_received, last_failovers =
+    string.match(mark or '', ' (%S+) (%S+) (%S+) (%S+) (%S+) (%S+)')
+-- Sentinel can fail back to a primary before it has demoted it, which leaves no trace on that server.
+local failed_over = mark and failovers > tonumber(last_failovers)
 
 -- The replication id changes at every restart and promotion. It also changes when the replication backlog is created
 -- or freed, which loses nothing. Only a promotion sets master_replid2, but freeing the backlog clears it again, so the
 -- bytes that the server has received as a replica are checked too. Redis 6 does not count them.
-if replid ~= last_replid then
+if replid ~= last_replid or failed_over then
     local server = redis.call('INFO', 'server')
     local run = string.match(server, 'run_id:(%x+)') or replid
     local received = string.match(redis.call('INFO', 'stats'), 'total_net_repl_input_bytes:(%d+)') or 'unknown'
-    local promoted = not string.find(replication, 'master_replid2:0+%s')
+    local promoted = failed_over or not string.find(replication, 'master_replid2:0+%s')
     local intact = run == last_run and not promoted and (received == last_received or received == '0')
     if not intact then
         local now = time[1] + time[2] / 1e6
@@ -74,7 +81,8 @@ if replid ~= last_replid then
         epoch = string.sub(redis.sha1hex(replid .. time[1] .. ' ' .. time[2]), 1, 16)
         began = string.format('%.6f', restarted and math.min(started, now) or now)
     end
-    local refused = replace(mark, table.concat({'#epoch', epoch, began, replid, run, received}, ' '))
+    local fields = {'#epoch', epoch, began, replid, run, received, intact and last_failovers or failovers}
+    local refused = replace(mark, table.concat(fields, ' '))
     if refused and not intact then return refused end
 end
 

@@ -36,6 +36,11 @@ class _Service(NamedTuple):
 
     primary: Address
     replicas: list[Address]
+    config_epoch: bytes
+
+
+def _as_dict(fields: list[bytes]) -> dict[bytes, bytes]:
+    return dict(zip(fields[::2], fields[1::2], strict=True))
 
 
 def send(connection: Any, *words: bytes) -> None:
@@ -132,8 +137,8 @@ class Servers:
         finally:
             connection.disconnect()
 
-    def confirm(self, address: Address, topology: bytes, deadline: float) -> bool:
-        """Return whether the server at ``address`` is still the primary of the service. If not, set ``primary``.
+    def confirm(self, address: Address, topology: bytes, deadline: float) -> bytes | None:
+        """Return Sentinel's configuration epoch if ``address`` is still the primary. Otherwise set ``primary``.
 
         After a planned failover the old primary accepts writes for about ten seconds, and Sentinels keep naming it for
         a moment. But the promoted replica disconnects from it immediately, and remembers its replication id.
@@ -151,12 +156,12 @@ class Servers:
         for service in self._views(deadline):
             if service.primary != address:
                 self.primary = service.primary
-                return False
+                return None
             if len(connected) < len(service.replicas) and not replaced:
                 each_s = min(1.0, time_left(deadline) / (len(service.replicas) + 1))
                 replaced = any(self._was_promoted(replica, replid, each_s) for replica in service.replicas)
             if not replaced:
-                return True
+                return service.config_epoch
         raise Unavailable(f"a failover of the service {self.service!r} is in progress")
 
     def _views(self, deadline: float) -> Iterator[_Service]:
@@ -175,11 +180,12 @@ class Servers:
             primary = ask(connection, timeout, b"SENTINEL", b"get-master-addr-by-name", name)
             if not primary:
                 raise Unavailable(f"the Sentinel does not know the service {self.service!r}")
-            listed = ask(connection, timeout, b"SENTINEL", b"replicas", name)
-        replicas = [dict(zip(fields[::2], fields[1::2], strict=True)) for fields in listed]
+            about = _as_dict(ask(connection, timeout, b"SENTINEL", b"master", name))
+            replicas = map(_as_dict, ask(connection, timeout, b"SENTINEL", b"replicas", name))
         self._last_known = service = _Service(
             (primary[0].decode(), int(primary[1])),
             [(each[b"ip"].decode(), int(each[b"port"])) for each in replicas if b"s_down" not in each[b"flags"]],
+            about[b"config-epoch"],
         )
         return service
 

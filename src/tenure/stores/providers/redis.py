@@ -216,10 +216,11 @@ class RedisStore(Store):
         raise _Redirected
 
     def _confirm(self, connection: Any, topology: bytes, deadline: float) -> None:
-        if not self._servers.confirm(address_of(connection), topology, deadline):
+        config_epoch = self._servers.confirm(address_of(connection), topology, deadline)
+        if config_epoch is None:
             self._topology = self._unconfirmed
             raise _Redirected
-        self._topology = topology
+        self._topology = config_epoch + b" " + topology
 
     def _explained(self, error: Exception) -> Exception:
         message = str(error)
