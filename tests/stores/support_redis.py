@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 from collections.abc import Iterator
 from typing import Any
 
@@ -36,6 +37,16 @@ def put(store: Store, key: str) -> Seen:
 
 def info(server: Redis, section: str) -> dict[str, str]:
     return dict(line.partition(":")[::2] for line in server.ask("INFO", section).splitlines())
+
+
+def download_backup(server: Redis) -> None:
+    """Do what ``redis-cli --rdb`` does."""
+    with socket.create_connection(("127.0.0.1", server.port), TIMEOUT_S) as connection:
+        connection.sendall(b"REPLCONF rdb-only 1\r\n")
+        assert connection.recv(5) == b"+OK\r\n"
+        connection.sendall(b"SYNC\r\n")
+        with connection.makefile("rb") as reply:
+            assert any(line.startswith(b"$") for line in reply)
 
 
 def follow(replica: Redis, primary: Redis) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
 from tenure.stores import Store
-from tests.stores.support_redis import PATIENCE_S, TIMEOUT_S, await_replica, follow, info, opened, put
+from tests.stores.support_redis import PATIENCE_S, TIMEOUT_S, await_replica, download_backup, follow, info, opened, put
 from tests.stores.support_servers import Redis
 from tests.support import eventually
 
@@ -35,16 +34,6 @@ def current(url: str) -> tuple[str, float]:
         assert described.began is not None
         assert described.epoch == store.read("root", TIMEOUT_S).epoch
         return described.epoch, described.began
-
-
-def download_backup(server: Redis) -> None:
-    """Do what ``redis-cli --rdb`` does."""
-    with socket.create_connection(("127.0.0.1", server.port), TIMEOUT_S) as connection:
-        connection.sendall(b"REPLCONF rdb-only 1\r\n")
-        assert connection.recv(5) == b"+OK\r\n"
-        connection.sendall(b"SYNC\r\n")
-        with connection.makefile("rb") as reply:
-            assert any(line.startswith(b"$") for line in reply)
 
 
 def free_backlog(server: Redis) -> None:

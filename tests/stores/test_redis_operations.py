@@ -1,0 +1,89 @@
+"""Jobs, schedules and listings through the public API, while an operator does routine work on Redis."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from datetime import datetime
+
+import pytest
+
+import tenure
+from tests.stores.support_redis import PATIENCE_S, download_backup, follow, info, sentinel_url, watched
+from tests.stores.support_servers import Redis
+from tests.support import eventually
+
+
+@pytest.fixture
+def server() -> Iterator[Redis]:
+    with Redis().running() as started:
+        yield started
+
+
+def requests(server: Redis) -> int:
+    return int(info(server, "commandstats")["cmdstat_evalsha"].partition(",")[0].removeprefix("calls="))
+
+
+def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
+    with tenure.connect(f"{server.url}?grace=0.5", wait=False) as coordinator:
+        job = tenure.job(coordinator, "mail")(lambda run: None)
+        job.submit("first")
+        assert job.run("first").state == "done"
+
+
+def test_backup_and_first_replica_fail_no_waiting_run(server: Redis) -> None:
+    with tenure.connect(f"{server.url}?grace=0.5") as coordinator, Redis().running() as replica:
+        eventually(coordinator.ready, PATIENCE_S, "the first grace period is over")
+        job = tenure.job(coordinator, "mail")(lambda run: None)
+        job.submit("before-the-backup")
+        download_backup(server)
+        job.submit("before-the-replica")
+        follow(replica, server)
+        assert coordinator.ready()
+        assert [job.run(id).state for id in ("before-the-backup", "before-the-replica")] == ["done", "done"]
+
+
+def test_listing_takes_no_more_requests_beside_70000_other_records(server: Redis) -> None:
+    with tenure.connect(f"{server.url}?grace=0") as coordinator:
+        coordinator.records.put("open/1", b"")
+        others = "for i = 1, 70000 do redis.call('ZADD', KEYS[1], 0, 'r/done/' .. i .. ' 0000000000000000{}') end"
+        server.ask("EVAL", others, 1, "tenure:default")
+        before = requests(server)
+        assert len(list(coordinator.records.list("open/"))) == 1
+        # A periodic check of the server's settings may happen at the same time.
+        assert requests(server) - before <= 3
+
+
+@pytest.mark.long
+def test_no_scheduled_time_runs_twice_during_a_planned_failover() -> None:
+    ran: list[datetime] = []
+
+    def report(due: datetime) -> None:
+        ran.append(due)
+
+    def await_runs(count: int) -> None:
+        wanted = len(ran) + count
+        eventually(lambda: len(ran) >= wanted, PATIENCE_S, "the schedule runs")
+
+    def start_worker() -> None:
+        coordinator = stack.enter_context(tenure.connect(f"{sentinel_url(sentinel)}?grace=1"))
+        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.2)
+        stack.enter_context(schedule(report))
+
+    with watched() as (primary, replica, sentinel), contextlib.ExitStack() as stack:
+        start_worker()
+        await_runs(3)
+        sentinel.ask("SENTINEL", "FAILOVER", "shop")
+        eventually(
+            lambda: sentinel.ask("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(replica.port),
+            PATIENCE_S,
+            "the Sentinel names the new primary",
+        )
+        # The first worker is still connected to the old primary, and this one has never been.
+        written = info(primary, "commandstats")["cmdstat_zadd"]
+        start_worker()
+        await_runs(10)
+        assert (
+            info(primary, "commandstats")["cmdstat_zadd"] == written or info(primary, "replication")["role"] == "slave"
+        )
+    assert len(ran) == len(set(ran))
