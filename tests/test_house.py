@@ -92,8 +92,8 @@ HOMES: dict[str, tuple[str, ...]] = {
     "http": ("src/tenure/cli/group/demo_service.py", "src/tenure/cli/group/demo_worker.py"),
 }
 OPENERS = (
-    "cluster/platform/files.py", "cluster/platform/machine.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/", "cluster/net/tls.py",
-    PROVIDERS,
+    "cluster/platform/files.py", "cluster/platform/machine.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/",
+    "cluster/net/tls.py", PROVIDERS,
 )  # fmt: skip
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib.metadata
 import itertools
 import threading
@@ -15,12 +16,12 @@ from typing import Any, cast
 import pytest
 
 import tenure
-from tenure.errors import LossReason, ProtocolError
+from tenure.errors import AuthenticationError, LossReason, ProtocolError
 from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records, sweep
-from tenure.stores.rules.bodies import NameBody, Waiter
+from tenure.stores.rules.bodies import Holder, NameBody, Stamp, Waiter
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.rules.requests import Rule
@@ -165,6 +166,97 @@ def test_further_write_is_refused_after_a_forced_revocation(
         operator.revoke("job", force=True)
     with pytest.raises(tenure.FencedError):
         coordinator.records.put("key", b"second", lease=lease)
+
+
+def test_forced_revocation_stops_a_holder_whose_write_overtakes_it(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The holder's write changes the record's version, but its next write builds on that version."""
+    monkeypatch.setattr(records, "NOTE_S", 60.0)
+    monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
+    lease = held(coordinator, lease_time=600)
+    coordinator.records.put("key", b"first", lease=lease)
+
+    def overtaken(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+        if key == "r/key":
+            monkeypatch.setattr(MemoryStore, "swap", _swap)
+            coordinator.records.put("key", b"second", lease=lease)
+        return _swap(store, key, *rest)
+
+    monkeypatch.setattr(MemoryStore, "swap", overtaken)
+    with tenure.connect(url) as operator:
+        operator.revoke("job", force=True)
+    with pytest.raises(tenure.FencedError):
+        coordinator.records.put("key", b"third", lease=lease)
+
+
+def test_notes_of_unanswered_writes_do_not_pile_up(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unanswered(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+        if key.startswith("r/"):
+            raise ConnectionResetError
+        return _swap(store, key, *rest)
+
+    lease = held(coordinator, lease_time=600)
+    with monkeypatch.context() as outage:
+        outage.setattr(MemoryStore, "swap", unanswered)
+        with pytest.raises(tenure.Indeterminate):
+            coordinator.records.put("key", b"", lease=lease, timeout=0.3)
+
+    def noted() -> Any:
+        lease.extend()
+        return run(coordinator, lambda backend: backend.documents.get(NameBody, "n/job")).holders[0].writes
+
+    eventually(lambda: not noted(), 10.0, "the holder has settled its own write")
+
+
+def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: tenure.Coordinator) -> None:
+    def fill(draft: Draft[NameBody]) -> None:
+        over = Stamp("over", 0.0, 0.0, 0.0)
+        draft.body.holders = tuple(Holder(str(n), n + 1, n, "dead", 99, 1.0, 0.0, over, "x" * 4000) for n in range(42))
+
+    run(coordinator, lambda backend: backend._rules.names.change("job", fill))
+    assert coordinator.acquire("job") is not None
+
+
+def test_new_epoch_is_dated_by_the_first_answer_that_shows_it(url: str, forget: Callable[[], None]) -> None:
+    with tenure.connect(f"{url}?grace=0") as coordinator:
+        held(coordinator).release()
+        forget()
+        coordinator.records.get("anything")
+        eventually(lambda: coordinator.history_began(2**53) > 0, 5.0, "the epoch is recorded")
+        record = coordinator.records.put("key", b"")
+        with held(coordinator) as lease:
+            assert coordinator.history_began(record.version) == coordinator.history_began(lease.token)
+
+
+@pytest.mark.parametrize(
+    ("error", "from_the_start"),
+    [(AuthenticationError("no"), False), (AuthenticationError("no"), True), (tenure.UsageError("denied"), False)],
+)
+def test_schedule_resumes_after_the_store_refused_the_account(
+    url: str, monkeypatch: pytest.MonkeyPatch, error: Exception, from_the_start: bool
+) -> None:
+    refusals: list[int] = []
+    runs: list[object] = []
+
+    def refuse(*_: object) -> Any:
+        refusals.append(1)
+        raise error
+
+    with tenure.connect(url, wait=not from_the_start, timeout=0.2) as coordinator, contextlib.ExitStack() as stack:
+        with monkeypatch.context() as refusing:
+            for method in ("open", "read", "swap"):
+                refusing.setattr(MemoryStore, method, refuse)
+            schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)
+            stack.enter_context(schedule(runs.append))
+            eventually(lambda: len(refusals) > 1, 10.0, "the schedule has tried again")
+            with pytest.raises(tenure.CoordinationError):
+                tenure.leader_only(tenure.LeaderElector(coordinator), "other", failure_mode="run_anyway")(
+                    lambda: None
+                )()
+        eventually(lambda: runs, 20.0, "the schedule runs")
 
 
 def test_grant_that_its_caller_never_heard_of_is_taken_back(

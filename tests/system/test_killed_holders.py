@@ -14,11 +14,13 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 import tenure
 from tests.cli.support_cli import environ, start
+from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
@@ -34,17 +36,35 @@ LEFT = {
 AT_ONCE_S = 5.0
 KILLS = 200
 CONTAINER = ("unshare", "--pid", "--fork", "--mount-proc")
+EXITS = """
+import os, sys, tenure
+c = tenure.connect(sys.argv[1])
+lease = c.acquire(sys.argv[2], lease_time=60, free_early=eval(sys.argv[3]))
+os._exit(lease is None)
+"""
+
+
+class Backend(NamedTuple):
+    """``endpoints``: the addresses of a Raft group, or the URL of a store."""
+
+    endpoints: str
+
+
+@pytest.fixture(scope="module", params=["raft", "postgresql", pytest.param("redis", marks=pytest.mark.long)])
+def group(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backend]:
+    if request.param == "raft":
+        with NodeGroup(tmp_path_factory.mktemp("group")) as group:
+            yield Backend(group.endpoints)
+    else:
+        with (Postgres if request.param == "postgresql" else Redis)().running() as server:
+            yield Backend(f"{server.url}?grace=0")
 
 
 @pytest.fixture(scope="module")
-def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
-    with NodeGroup(tmp_path_factory.mktemp("group")) as group:
-        yield group
-
-
-@pytest.fixture(scope="module")
-def coordinator(group: NodeGroup) -> Iterator[tenure.Coordinator]:
+def coordinator(group: Backend) -> Iterator[tenure.Coordinator]:
     with tenure.connect(group.endpoints) as coordinator:
+        # A process becomes a witness with its first call.
+        assert coordinator.ready()
         yield coordinator
 
 
@@ -100,7 +120,7 @@ def next_grant(coordinator: tenure.Coordinator, holder: Holder) -> float:
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("renewed", [(), ("renewed",)], ids=["plain", "renewed"])
 def test_the_name_of_a_killed_process_is_free_at_once(
-    group: NodeGroup, coordinator: tenure.Coordinator, renewed: tuple[str, ...]
+    group: Backend, coordinator: tenure.Coordinator, renewed: tuple[str, ...]
 ) -> None:
     holder = Holder(group.endpoints, "nothing", *renewed)
     try:
@@ -115,7 +135,7 @@ def test_the_name_of_a_killed_process_is_free_at_once(
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("left", LEFT)
 def test_it_is_not_free_while_something_runs_that_the_process_had_started(
-    group: NodeGroup, coordinator: tenure.Coordinator, left: str
+    group: Backend, coordinator: tenure.Coordinator, left: str
 ) -> None:
     holder = Holder(group.endpoints, LEFT[left])
     try:
@@ -129,7 +149,7 @@ def test_it_is_not_free_while_something_runs_that_the_process_had_started(
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("left", ["unmarked", "su", "runuser"])
 def test_child_that_lost_the_mark_keeps_the_name_taken(
-    group: NodeGroup, coordinator: tenure.Coordinator, left: str
+    group: Backend, coordinator: tenure.Coordinator, left: str
 ) -> None:
     if left != "unmarked":
         needs_root(left)
@@ -145,7 +165,7 @@ def test_child_that_lost_the_mark_keeps_the_name_taken(
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "terminated"])
 def test_lock_keeps_its_name_while_the_child_of_su_runs(
-    group: NodeGroup, coordinator: tenure.Coordinator, tmp_path: Path, number: int
+    group: Backend, coordinator: tenure.Coordinator, tmp_path: Path, number: int
 ) -> None:
     needs_root("su")
     command = ["su", "nobody", "-s", "/bin/sh", "-c", "trap '' TERM; echo $$; exec sleep 1.5"]
@@ -183,8 +203,32 @@ def test_node_in_a_container_and_client_on_the_host_do_not_meet(tmp_path: Path) 
         node.communicate(b"\n")
 
 
+def test_holder_in_a_container_keeps_its_name_until_the_lease_ends(
+    group: Backend, coordinator: tenure.Coordinator
+) -> None:
+    """A witness outside the container cannot see what the holder has left running inside."""
+    needs_root("unshare")
+    if subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this system allows no namespaces")
+    subprocess.run(
+        [*CONTAINER, sys.executable, "-c", EXITS, group.endpoints, "contained", "True"], env=environ(), check=True
+    )
+    assert coordinator.acquire("contained", wait_time=0.5) is None
+
+
+def test_only_leases_with_free_early_are_released_and_min_lease_time_holds(
+    group: Backend, coordinator: tenure.Coordinator
+) -> None:
+    program = EXITS.replace("os._exit", "c.acquire('early'); c.acquire('minimum', min_lease_time=30); os._exit")
+    subprocess.run([sys.executable, "-c", program, group.endpoints, "late", "False"], env=environ(), check=True)
+    eventually(
+        lambda: [each.name for each in coordinator.leases() if each.name in ("early", "late", "minimum")] == ["late"]
+    )
+    assert coordinator.acquire("minimum") is None
+
+
 @pytest.mark.shows("I8")
-def test_a_broken_connection_frees_nothing(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+def test_a_broken_connection_frees_nothing(group: Backend, coordinator: tenure.Coordinator) -> None:
     holder = Holder(group.endpoints, "cut")
     try:
         holder.wait()
@@ -195,7 +239,7 @@ def test_a_broken_connection_frees_nothing(group: NodeGroup, coordinator: tenure
 
 
 def test_who_does_not_take_part_keeps_its_names(
-    group: NodeGroup, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+    group: Backend, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TENURE_WITNESS", "0")
     holder = Holder(group.endpoints)
@@ -209,7 +253,7 @@ def test_who_does_not_take_part_keeps_its_names(
 
 
 def test_a_killed_lock_frees_its_name_when_its_command_has_ended(
-    group: NodeGroup, coordinator: tenure.Coordinator, tmp_path: Path
+    group: Backend, coordinator: tenure.Coordinator, tmp_path: Path
 ) -> None:
     command = ["sh", "-c", "echo $$ > pid; trap '' TERM; while :; do sleep 0.05; done"]
     lock = start(["lock", "job", "--connect", group.endpoints, "--grace", "0.5", "--", *command], tmp_path)
@@ -287,7 +331,7 @@ def test_a_killed_worker_that_runs_a_node_is_missed_by_the_others(tmp_path: Path
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("I8")
-def test_two_hundred_kills(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> None:
     """Every tenth holder leaves a worker behind."""
     took_s = []
     holders = Holder(group.endpoints, "again")

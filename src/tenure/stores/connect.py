@@ -15,16 +15,23 @@ from tenure.core.runtime.env import check_threads
 from tenure.core.runtime.processes import can_meet, own_mark
 from tenure.stores.backend import StoreBackend
 from tenure.stores.lookup import Target
+from tenure.stores.rules.bodies import RootBody
 from tenure.stores.rules.requests import Rule
 from tenure.stores.tasks import Task
 
 
 class Findings(NamedTuple):
-    """What one contact showed. ``clock_ahead_s``: by how much the store's clock is ahead of this machine's."""
+    """What one contact showed.
+
+    Attributes:
+        clock_ahead_s: by how much the store's clock is ahead of this machine's.
+        root: describes the last event in which the store may have lost writes.
+    """
 
     promises: Promises
     grants_in_s: float
     clock_ahead_s: float
+    root: RootBody
 
 
 @contextlib.contextmanager
@@ -44,7 +51,12 @@ def examine(target: Target, timeout_s: float) -> Findings:
 
         def rule(task: Task[Findings]) -> Rule[Findings]:
             grants_in_s = yield from backend.grace.left()
-            return Findings(backend.promises, grants_in_s, backend.documents.store_time() - backend.documents.wall())
+            return Findings(
+                backend.promises,
+                grants_in_s,
+                backend.documents.store_time() - backend.documents.wall(),
+                backend.grace.root,
+            )
 
         return backend.run(backend.task("connect", rule, timeout_s))
 

@@ -40,6 +40,12 @@ CONNECTIONS_TO_LISTEN: Final = 3
 NO_ANSWER: Final = "no answer in time"
 
 
+class _AccountRefused(Unavailable):
+    """The store refuses an account that it accepted before. Calls are retried, but others may well reach the store meanwhile."""
+
+    answered = True
+
+
 class RunningTask(Protocol):
     background: bool
 
@@ -132,7 +138,8 @@ class StoreLoop(CallLoop):
         for job, answer in zip(jobs, answers, strict=True):
             request = job.request
             if isinstance(answer, CoordinationError):
-                outage = outage if answer.answered else answer
+                if isinstance(answer, _AccountRefused) or not answer.answered:
+                    outage = answer
                 if isinstance(request, EndTransactions) and answer.answered:
                     logger.warning("store.transaction_not_ended key=%s error=%s", request.key, answer)
             elif isinstance(request, Swap) and answer[0] and request.new and request.new.wake and not self.listening:
@@ -226,13 +233,14 @@ class StoreLoop(CallLoop):
     def _explained(self, error: Exception) -> CoordinationError:
         """A new error without the provider's traceback or cause, which may hold the password."""
         redact = self.target.redact
-        refusal = isinstance(error, (UsageError, AuthenticationError))
-        if isinstance(error, (UsageError, AuthenticationError, ProtocolError)) and not (refusal and self._accepted):
+        if isinstance(error, (UsageError, AuthenticationError)) and self._accepted:
+            return _AccountRefused(redact(error.detail), redact(error.hint))
+        if isinstance(error, (UsageError, AuthenticationError, ProtocolError)):
             return type(error)(f"{self.target.shown}: {redact(error.detail)}", redact(error.hint))
         if isinstance(error, Unavailable) and error.answered:
             return refused(redact(error.detail), redact(error.hint))
         text = " ".join(redact(str(error) or type(error).__name__).split())
-        return Unavailable(text) if refusal or isinstance(error, Unavailable) else Indeterminate(text)
+        return Unavailable(text) if isinstance(error, Unavailable) else Indeterminate(text)
 
     def _listen(self) -> None:
         def woken(key: str, waiter: str) -> None:

@@ -171,7 +171,7 @@ class Store(ABC):
         raise UsageError(f"{type(self).__name__} does not support batches", "implement many(), or set batches = False")
 
     def refresh(self, timeout: float) -> Promises | None:
-        """Return what ``open`` would promise now, or None if that never changes. tenure calls this every few seconds."""
+        """Return what ``open`` would promise now, or None if that never changes. tenure calls this every few seconds while it is in use."""
         return None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, closing_error
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Awaited, TaskWaiter
-from tenure.stores.rules.requests import Admit, Pause, Request, Rule, StoreRequest, Together, Turn
+from tenure.stores.rules.requests import Admit, DescribeEpoch, Pause, Request, Rule, StoreRequest, Together, Turn
 from tenure.stores.runner import NO_ANSWER, RETRY_MAX_S, StoreLoop
 from tenure.stores.sender import Job
 from tenure.stores.store import Read, Swap
@@ -45,6 +45,10 @@ class Line:
 
     def admits(self, task: Task[Any]) -> bool:
         return self.tasks[0] is task or task in itertools.islice(self.tasks, self.width)
+
+
+def _keeps_turn(request: Request, key: str) -> bool:
+    return request.key == key if isinstance(request, (Swap, Read, Turn)) else isinstance(request, DescribeEpoch)
 
 
 class Task(Awaited, Generic[T]):
@@ -193,7 +197,7 @@ class Task(Awaited, Generic[T]):
     def _submit(self, request: Request) -> bool:
         """Returns False if the rule can continue immediately."""
         loop = self._loop
-        if self._turn is not None and not (isinstance(request, (Swap, Read, Turn)) and request.key == self._turn.key):
+        if self._turn is not None and not _keeps_turn(request, self._turn.key):
             self._leave_turn()
         if isinstance(request, Pause):
             if self._woken:

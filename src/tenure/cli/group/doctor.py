@@ -6,6 +6,7 @@ import argparse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
@@ -90,13 +91,25 @@ def execute(args: argparse.Namespace) -> int:
     return int(any(finding.severity != "notice" for finding in findings))
 
 
+_CAUSES: Final = {
+    "restart": "crash",
+    "failover": "failover or point-in-time recovery",
+    "copy": "restore from a dump, copy or truncation",
+    "unknown": "possible loss of data",
+}
+
+
+def _utc(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
     from tenure.stores import connect, lookup
 
     if not lookup.is_url(url):
         raise UsageError(f"there is nothing to examine in {url}", "give the addresses of nodes, or the URL of a store")
     target = lookup.find(url)
-    promises, grants_in_s, ahead_s = connect.examine(target, timeout_s)
+    promises, grants_in_s, ahead_s, root = connect.examine(target, timeout_s)
     for warning in promises.warnings:
         text, _, remedy = warning.partition(". ")
         yield Finding("warning", text, remedy)
@@ -107,6 +120,13 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
     if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
         yield Finding(
             "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"
+        )
+    if root.cause is not None:
+        since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
+        yield Finding(
+            "notice",
+            f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
+            f"writes {since} may have been lost, unless the server's settings rule that out",
         )
     yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
 

@@ -11,7 +11,7 @@ import functools
 from tenure.core.errors import UsageError
 from tenure.stores.rules.bodies import Cause, RootBody
 from tenure.stores.rules.documents import NUMBERS_PER_S, ROOT, Changed, Documents, Draft
-from tenure.stores.rules.requests import DescribeEpoch, Rule
+from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
 from tenure.stores.store import FIRST_EPOCH, EpochInfo
 
 
@@ -52,6 +52,9 @@ class Grace:
             yield from documents.read(ROOT)
         if documents.epoch == "":
             self.cleared = ""
+        if documents.epoch != self.cleared:
+            # Of many concurrent callers, only the first has to consult the root.
+            yield Turn(ROOT)
         while documents.epoch != self.cleared:
             done = yield from self._record_epoch(skip=False)
             if done.body.epoch == done.epoch and done.body.period is not None:

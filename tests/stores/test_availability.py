@@ -1,0 +1,177 @@
+"""Nothing blocks a name, and healthy holders keep theirs: against real PostgreSQL and Redis servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from bench.delay import delayed
+from tenure.errors import LossReason
+from tenure.stores import Swap, lookup
+from tenure.stores.rules.bodies import NameBody, decode
+from tenure.stores.rules.records import WRITES_MAX
+from tenure.types import NotHeld
+from tests.stores.support_servers import Postgres, Redis
+from tests.support import eventually
+
+_namespaces = itertools.count()
+
+
+@pytest.fixture(scope="module", params=[Postgres, Redis])
+def server(request: pytest.FixtureRequest) -> Iterator[Any]:
+    with request.param().running() as started:
+        yield started
+
+
+@pytest.fixture
+def url(server: Any) -> str:
+    return f"{server.url}?grace=0&namespace=test-{next(_namespaces)}"
+
+
+@contextlib.contextmanager
+def distant(server: Any, url: str, round_trip_s: float) -> Iterator[str]:
+    address = f"127.0.0.1:{server.port}"
+    with delayed(address, round_trip_s) as proxy:
+        yield url.replace(address, proxy.address)
+
+
+@contextlib.contextmanager
+def writer(url: str, mode: str, lease_time: float) -> Iterator[subprocess.Popen[bytes]]:
+    """A process that writes records under the lease ``job``, and that no witness watches."""
+    command = [sys.executable, str(Path(__file__).with_name("program_writer.py")), url, mode, str(lease_time)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, "TENURE_WITNESS": "0"}) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline()
+            yield process
+        finally:
+            process.kill()
+
+
+def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
+    lease = coordinator.acquire(name, **options)
+    assert lease is not None
+    return lease
+
+
+def stored(url: str) -> NameBody:
+    with contextlib.closing(lookup.find(url).store()) as store:
+        store.open(10.0)
+        return decode(NameBody, "n/job", store.read("n/job", 10.0).value)
+
+
+def test_writer_that_is_killed_in_a_burst_leaves_little_to_settle(server: Any, url: str) -> None:
+    with distant(server, url, 0.002) as far:
+        with writer(far, "burst", 2.0):
+            pass
+        (dead,) = stored(url).holders
+        assert 0 < len(dead.writes) <= WRITES_MAX
+        with tenure.connect(far) as coordinator, held(coordinator, wait_time=10):
+            assert stored(url).unsettled == ()
+
+
+def test_burst_of_writes_finishes_and_keeps_the_lease(url: str) -> None:
+    async def burst() -> None:
+        async with await tenure.aio.connect(url, timeout=60) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=3, auto_extend=True)
+            assert lease is not None
+            # Some writes share a record.
+            await asyncio.gather(*(coordinator.records.put(f"key-{n % 900}", b"", lease=lease) for n in range(1000)))
+            assert await lease.release()
+
+    asyncio.run(burst())
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_distant_caller_gets_through_to_a_name_whose_holder_writes_all_the_time(
+    server: Any, url: str, force: bool
+) -> None:
+    with writer(url, "items", 600.0), distant(server, url, 0.02) as far, tenure.connect(far) as coordinator:
+        elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(wait_time=0.1))
+        runs: list[int] = []
+        tenure.leader_only(elector, "job", failure_mode="run_anyway")(lambda: runs.append(1))()
+        assert runs == []
+        assert coordinator.revoke("job", force=force) == 1
+
+
+def test_write_without_an_answer_does_not_delay_renewals(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    provider, hanging, over = lookup.find(url).provider, threading.Event(), threading.Event()
+    many = provider.many
+
+    def hang_once(store: Any, requests: Any, timeout: float) -> Any:
+        if not hanging.is_set() and any(
+            isinstance(each, Swap) and each.new and b"hangs" in each.new.value for each in requests
+        ):
+            hanging.set()
+            over.wait(timeout)
+            raise TimeoutError
+        return many(store, requests, timeout)
+
+    monkeypatch.setattr(provider, "many", hang_once)
+    with tenure.connect(f"{url}&max_connections=2", timeout=30) as coordinator, ThreadPoolExecutor(1) as thread:
+        lease = held(coordinator, lease_time=1.5, auto_extend=True)
+        writing = thread.submit(coordinator.records.put, "hangs", b"", lease=lease)
+        assert hanging.wait(10)
+        lost = lease.lost.wait(2.0)
+        over.set()
+        assert not lost
+        assert writing.result().token == lease.token
+        lease.release()
+
+
+def test_revoked_holder_writes_its_last_checkpoint(url: str) -> None:
+    with tenure.connect(url) as coordinator, tenure.connect(url) as operator:
+        with held(coordinator, lease_time=60, auto_extend=True) as lease:
+            coordinator.records.put("checkpoint", b"first", lease=lease)
+            operator.revoke("job")
+            assert isinstance(lease.extend(), NotHeld)
+            assert lease.lost.reason is LossReason.REVOKED
+            for key in ("checkpoint", "summary"):
+                coordinator.records.put(key, b"last", lease=lease)
+        with held(operator), pytest.raises(tenure.FencedError):
+            coordinator.records.put("checkpoint", b"late", lease=lease)
+
+
+def test_concurrent_calls_share_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    provider, sizes = lookup.find(url).provider, []
+    many = provider.many
+
+    def counted(store: Any, requests: Any, timeout: float) -> Any:
+        sizes.append(len(requests))
+        return many(store, requests, timeout)
+
+    async def burst() -> None:
+        async with await tenure.aio.connect(url, timeout=30) as coordinator:
+            leases = await asyncio.gather(*(coordinator.acquire(f"job-{number}") for number in range(200)))
+            assert all(await asyncio.gather(*(lease.release() for lease in leases if lease)))
+
+    monkeypatch.setattr(provider, "many", counted)
+    asyncio.run(burst())
+    assert sum(sizes) >= 400
+    assert len(sizes) < sum(sizes) / 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", ["", "&max_connections=1"], ids=["notified", "polling"])
+@pytest.mark.parametrize("killed_after_s", [1.1, 1.6, 2.2, 2.9])
+def test_waiter_takes_over_when_the_lease_ends(url: str, options: str, killed_after_s: float) -> None:
+    with tenure.connect(url + options) as coordinator, ThreadPoolExecutor(1) as thread:
+        with writer(url, "items", 3.0):
+            began, waiting = time.monotonic(), thread.submit(held, coordinator, wait_time=20)
+            eventually(lambda: time.monotonic() > began + killed_after_s, 10.0, "the kill is due")
+        (dead,) = stored(url).holders
+        with waiting.result():
+            assert 0 < time.time() - dead.stamp.wall < 0.3
