@@ -86,14 +86,13 @@ def test_primary_is_still_used_when_its_replica_and_all_sentinels_die() -> None:
         replica.stop()
         eventually(lambda: info(primary, "replication")["connected_slaves"] == "0", PATIENCE_S, "the replica is gone")
         assert put(store, "n/b").epoch == epoch
-        store.refresh(TIMEOUT_S)
 
 
-def test_refresh_finds_a_failover_that_the_old_primary_cannot_see_and_the_listener_follows() -> None:
+def test_calls_and_listener_follow_a_failover_that_the_old_primary_cannot_see(monkeypatch: pytest.MonkeyPatch) -> None:
     with watched() as (primary, _, sentinel), Redis().running() as successor, opened(sentinel_url(sentinel)) as store:
         with listening(store) as (listener, _):
             announce(sentinel, successor)
-            store.refresh(TIMEOUT_S)
+            monkeypatch.setattr("tenure.stores.providers.redis.CONFIRMATION_S", 0.0)
             put(store, "n/a")
             assert isinstance(listener.exception(PATIENCE_S), Unavailable)
         assert (holds(primary, "n/a"), holds(successor, "n/a")) == (False, True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import pytest
@@ -52,6 +53,20 @@ def test_listing_takes_no_more_requests_beside_70000_other_records(server: Redis
         assert len(list(coordinator.records.list("open/"))) == 1
         # A periodic check of the server's settings may happen at the same time.
         assert requests(server) - before <= 3
+
+
+def test_idle_process_holds_at_most_two_connections(server: Redis) -> None:
+    def work(number: int) -> None:
+        for _ in range(10):
+            lease = coordinator.acquire(f"name-{number % 4}", wait_time=PATIENCE_S)
+            assert lease is not None
+            with lease:
+                assert server.ask("CLIENT", "LIST").count("name=shop") <= 3
+
+    url = f"{server.url}?grace=0&max_connections=3&client_name=shop"
+    with tenure.connect(url, wait=False) as coordinator, ThreadPoolExecutor(8) as threads:
+        list(threads.map(work, range(8)))
+        eventually(lambda: server.ask("CLIENT", "LIST").count("name=shop") <= 2, PATIENCE_S, "the rest are closed")
 
 
 @pytest.mark.long

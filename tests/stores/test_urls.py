@@ -139,3 +139,20 @@ def test_command_line_does_not_show_a_misplaced_password(line: str, capfd: pytes
     output = "".join(capfd.readouterr())
     assert output
     assert "horse" not in output
+
+
+@pytest.mark.parametrize("store", ["mysql://host", "mysql://host:3306/shop"])
+def test_error_of_a_store_is_not_taken_for_a_password(store: str) -> None:
+    message = f"{store}: CREATE command denied to user 'app'@'localhost'; the key is missing, so set a=b"
+    assert lookup.mask_urls(message) == message
+
+
+def test_reprs_and_reports_do_not_show_the_password(server: Redis, capfd: pytest.CaptureFixture[str]) -> None:
+    url = f"redis://app:{quote(PASSWORD, safe='')}@127.0.0.1:{server.port}?grace=0"
+    for command in ("doctor", "init", "leases"):
+        run([command, "--connect", url], prog="tenure")
+    with tenure.connect(url) as coordinator:
+        objects = (coordinator, coordinator.aio, coordinator.promises, lookup.find(url), lookup.find(url).store())
+        output = repr(objects) + "".join(capfd.readouterr())
+    assert "is ready" in output
+    assert "Horse" not in output

@@ -35,10 +35,12 @@ PROVIDERS: Final = {
 _URL: Final = re.compile(r"(?!unix:)([a-z][a-z0-9]*)(\+[a-z0-9_]+)?:(?=[/?]|$)", re.IGNORECASE)
 # A value that is not percent-encoded may contain "&", so it includes the following parts that have no "=".
 _SECRET_PARAMETER: Final = re.compile(
-    r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
+    r"([?&;][^=&;\s]*(?:pass|pwd|secret|token|key)[^=&;\s]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
 )
-# The start of a URL up to the password, and the password, which ends at the last "@" or where a message has cut it off.
-_PASSWORD: Final = re.compile(r"([a-z0-9+_]+:/{1,2}[^:/]*:)(.*)(?=@|['\"]…)", re.IGNORECASE | re.DOTALL)
+_BEFORE_PASSWORD: Final = r"([a-zA-Z0-9+_]+:/{1,2}[^:/]*:)"
+_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
+# A message may have cut the URL off before its "@". In "redis://host:6379: reason", what follows is not a password.
+_QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
 _ENCODE: Final = "percent-encode special characters in its password, for example / as %2F and @ as %40"
@@ -92,7 +94,7 @@ class Target:
 
 def mask_urls(text: str) -> str:
     """Return ``text`` without the passwords of any URLs in it, for messages that quote a user's input."""
-    return _SECRET_PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1***", text))
+    return _SECRET_PARAMETER.sub(r"\1***", _QUOTED_PASSWORD.sub(r"\1***", text))
 
 
 def unwrap(target: Any) -> Any:

@@ -28,6 +28,8 @@ ID_BYTES: Final = 16
 PAGE: Final = 250
 MAX_REDIRECTIONS: Final = 5
 LISTENER_PING_S = 5.0
+# A primary that is cut off from its replicas does not notice a failover, so Sentinel is asked again after this time.
+CONFIRMATION_S = 5.0
 _COMMANDS: Final = "+eval +evalsha +info +time +zrangebylex +zadd +zrem +del +publish +subscribe +ping +select +asking"
 # How the versions of Redis, and hosted servers, report a command that they withhold.
 _WITHHELD: Final = re.compile(
@@ -80,7 +82,7 @@ class RedisStore(Store):
         self._key = f"tenure:{namespace}".encode()
         # With Sentinel, the script refuses to run until the primary's current replicas have been confirmed.
         self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY
-        self._topology = self._unconfirmed
+        self._topology, self._confirmed_at = self._unconfirmed, 0.0
         self._connections: Connections[Any] = Connections(self._servers.connect, lambda each: each.disconnect())
 
     def open(self, timeout: float) -> Promises:
@@ -91,8 +93,7 @@ class RedisStore(Store):
         return promises
 
     def refresh(self, timeout: float) -> Promises:
-        # This also asks Sentinel again, because a primary that is cut off from its replicas does not notice a failover.
-        _, _, (info,) = self._script(timeout, b"settings", reconfirm=True)
+        _, _, (info,) = self._script(timeout, b"settings")
         return _promises(info.decode())
 
     def describe_epoch(self, timeout: float) -> EpochInfo:
@@ -166,12 +167,12 @@ class RedisStore(Store):
     def close(self) -> None:
         self._connections.close()
 
-    def _script(self, timeout: float, *arguments: bytes, reconfirm: bool = False) -> tuple[str, float, list[bytes]]:
+    def _script(self, timeout: float, *arguments: bytes) -> tuple[str, float, list[bytes]]:
         """Run the script. Return the epoch, the server's time, and the other parts of the reply."""
+        oldest = time.monotonic() - CONFIRMATION_S
 
         def run(connection: Any, left: float) -> Any:
-            nonlocal reconfirm
-            topology, reconfirm = self._unconfirmed if reconfirm else self._topology, False
+            topology = self._topology if self._confirmed_at > oldest else self._unconfirmed
             return ask(connection, left, b"EVALSHA", DIGEST, b"1", self._key, topology, *arguments)
 
         head, *parts = self._call(timeout, run).split(b"\0")
@@ -220,7 +221,7 @@ class RedisStore(Store):
         if config_epoch is None:
             self._topology = self._unconfirmed
             raise _Redirected
-        self._topology = config_epoch + b" " + topology
+        self._topology, self._confirmed_at = config_epoch + b" " + topology, time.monotonic()
 
     def _explained(self, error: Exception) -> Exception:
         message = str(error)
