@@ -51,26 +51,28 @@ def after_kill(system: str, address: str, prefix: str, count: int) -> float:
     waiters = [locks_of(system, address, KILLED) for _ in names]
     command = [sys.executable, "-m", "bench.peers.waits", system, address, "hold"]
 
-    def takeover(locks: Locks, name: str, holder: subprocess.Popen[bytes]) -> float:
+    def takeover(locks: Locks, name: str, holder: subprocess.Popen[bytes], delay_s: float) -> float:
         killed: list[float] = []
 
         def kill() -> None:
             killed.append(time.monotonic())
             holder.kill()
 
-        # At a random moment between two renewals.
-        threading.Timer(KILLED.lease_s / 3 * random.uniform(1, 2), kill).start()
+        threading.Timer(delay_s, kill).start()
         entered = entered_at(locks, name)
         assert killed, "two callers held the lock"
         return entered - killed[0]
 
+    # The kills are spread evenly over one renewal interval, from a random start, so that they do not disturb each other.
+    offset = random.random()
+    delays = [KILLED.lease_s / 3 * (1 + (number + offset) / count) for number in range(count)]
     with ExitStack() as stack, ThreadPoolExecutor(count) as threads:
         holders = [
             stack.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             for name in names
         ]
         assert all(holder.stdout and holder.stdout.readline() for holder in holders), "a holder has ended"
-        return median(threads.map(takeover, waiters, names, holders))
+        return median(threads.map(takeover, waiters, names, holders, delays))
 
 
 def main(system: str, address: str, kind: str, last: str) -> None:

@@ -14,7 +14,10 @@ def test_proxy_adds_the_round_trip() -> None:
 
 
 def test_partition_holds_back_data_and_the_end_of_the_stream() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener, delayed(f"127.0.0.1:{listener.getsockname()[1]}", 0.02) as proxy:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        delayed(f"127.0.0.1:{listener.getsockname()[1]}", 0.02) as proxy,
+    ):
         host, port = proxy.address.split(":")
         with socket.create_connection((host, int(port))) as client, listener.accept()[0] as server:
             with proxy.partitioned():
