@@ -84,12 +84,3 @@ def rows(name: str, heading: str = "") -> list[list[str]]:
 def at_ports(text: str, ports: Sequence[int]) -> str:
     """A program of the docs with 7101 and the ports after it replaced."""
     return re.sub(r"\b710([1-9])\b", lambda found: str(ports[int(found[1]) - 1]), text)
-
-
-def sentences(name: str) -> Iterator[str]:
-    """The sentences of a page: of its paragraphs, list items and cells. Code counts as one word."""
-    text = re.sub(r"`[^`\n]*`", "X", LINK.sub(lambda found: found[0].partition("]")[0][1:], FENCE.sub("", read(name))))
-    for line in text.splitlines():
-        if not line.startswith(("#", "    ")):
-            for cell in line.strip("| ").split(" | "):
-                yield from re.split(r"(?<=[.!?:;])\W*\s", cell)

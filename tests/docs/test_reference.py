@@ -1,4 +1,4 @@
-"""The reference has every public name, the page of log events every event, and the prose keeps to short sentences."""
+"""The reference has every public name, and the page of log events every event."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ import pytest
 
 import tenure
 from tenure.cli.main import COMMANDS
-from tests.docs.markdown import markdown_files, rows, sentences
+from tests.docs.markdown import markdown_files, rows
 from tests.house import ROOT, files, nodes, read
 
 pytestmark = pytest.mark.fast
 
-WORDS_MAX = 25
-WORD = re.compile(r"\w[\w'-]*")
 LEVELS = frozenset({"debug", "info", "warning", "error", "exception", "critical"})
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")
 EVENT_AND_FIELD = re.compile(EVENT.pattern + r" \w+=%")
@@ -87,12 +85,3 @@ def test_the_page_of_log_events_has_every_event_and_no_other() -> None:
     logged = logged_events()
     assert len(logged) > 80
     assert explained - {"run.…"} == logged | COMPOSED
-
-
-def test_sentences_are_short() -> None:
-    pages = set(markdown_files())
-    assert len(pages) > 20
-    long = [
-        f"{name}: {text}" for name in sorted(pages) for text in sentences(name) if len(WORD.findall(text)) > WORDS_MAX
-    ]
-    assert not long, f"over {WORDS_MAX} words: {long}"

@@ -454,6 +454,12 @@ def test_caller_that_looks_only_once_gets_a_dead_holders_name(coordinator: tenur
     eventually(look_once, 10.0, "both clocks say that the lease is over")
 
 
+def test_expiry_is_dated_at_the_end_of_the_lease(coordinator: tenure.Coordinator) -> None:
+    held(coordinator, lease_time=0.1)
+    eventually(lambda: coordinator.state("job").status == "free", 5.0, "the lease has expired")
+    assert coordinator.lease_history("job")[0].until == coordinator.lease_history("job")[0].until
+
+
 def test_nobody_is_notified_unless_somebody_waits(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

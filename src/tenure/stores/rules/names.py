@@ -82,7 +82,11 @@ class Names:
         documents = self._documents
         number = body.newest_event = documents.number_after(body.newest_event)
         version = version_in(read_metadata(entry.metadata.encode())) if kind == "granted" and entry.metadata else None
-        event = Event(number, kind, documents.time_in(body), entry.slot, entry.token, reason, version, entry.node)
+        at = documents.time_in(body)
+        if kind in ("expired", "vacated"):
+            # Nobody may have looked at the name since.
+            at = max(body.at, min(at, entry.stamp.store))
+        event = Event(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
         if len(body.events) >= EVENTS_KEPT:
             body.dropped_event, body.events = int(body.events[0].partition(" ")[0]), body.events[1:]
         body.events += (event.line(),)
