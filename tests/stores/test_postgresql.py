@@ -270,10 +270,10 @@ def test_successor_waits_for_a_fenced_transaction_and_the_next_one_is_refused(ur
             fence(connection, lease)
             assert isinstance(lease.extend(), Extended)
             other.revoke("job", force=True)
-            with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
-                other.acquire("job", timeout=0.2)
+            assert other.acquire("job", wait_time=0.1) is None
         with held(other, wait_time=5), pytest.raises(tenure.FencedError), _transaction(library, url) as connection:
             fence(connection, lease)
+        assert not lease.release()
 
 
 def test_fence_refuses_a_holder_that_does_not_know_of_its_loss(url: str) -> None:

@@ -256,9 +256,13 @@ def test_idle_django_worker_holds_at_most_two_connections(server: DurablePostgre
             eventually(lambda: server.run(url, "SELECT count(*) FROM calls") == [(5 * 3 + 3,)], 30.0, "all have run")
         eventually(lambda: set(sessions()) == {("tenure",)}, 10.0, "Django's own connections are closed")
         eventually(lambda: len(sessions()) <= 2, 30.0, "the worker is idle")
-        until, counts = time.monotonic() + 6.0, set()
-        eventually(lambda: counts.add(len(sessions())) or time.monotonic() > until, 30.0, "an idle poll has passed")
-        assert max(counts) <= 2
+        until = time.monotonic() + 6.0
+
+        def stayed_idle() -> bool:
+            assert len(sessions()) <= 2
+            return time.monotonic() > until
+
+        eventually(stayed_idle, 30.0, "the worker has polled while idle")
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
