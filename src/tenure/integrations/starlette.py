@@ -14,6 +14,7 @@ from tenure.core.lease import AsyncLease
 from tenure.core.runtime.extras import extra
 from tenure.integrations._application import Application
 from tenure.integrations._environment import Settings
+from tenure.stores import lookup
 
 with extra("starlette"):
     from starlette.applications import Starlette
@@ -22,7 +23,6 @@ with extra("starlette"):
     from starlette.responses import JSONResponse, Response
 
 __all__ = ["Tenure"]
-from tenure.stores import lookup
 
 READY_TIMEOUT_S: Final = 1.0
 
