@@ -22,7 +22,7 @@ from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import record_in
 from tenure.stores.rules.requests import Rule
-from tenure.stores.rules.sweep import sweep
+from tenure.stores.rules.sweep import Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import Job
 from tenure.stores.tasks import Task
@@ -183,7 +183,7 @@ class Process:
         while True:
             yield draw.uniform(0.0, 1.0 if world.fault == "sweep" and not world.calm else 6.0)
             if world.fault == "sweep":
-                yield Task(self.loop, "sweep", lambda _: sweep(self.rules), 1.0)
+                yield Task(self.loop, "sweep", lambda _: Sweep(self.rules).run(), 1.0)
             elif world.fault != "killed writer" or world.calm:
                 if world.fault == "store forgets" and not world.calm and draw.random() < 0.3:
                     # The revoked holder may hear of nothing until the store has failed over.

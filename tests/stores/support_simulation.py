@@ -20,7 +20,7 @@ from typing import Any
 from unittest import mock
 
 from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
-from tenure.stores.rules.bodies import NameBody, RecordBody, decode
+from tenure.stores.rules.bodies import Holder, NameBody, RecordBody, decode
 from tenure.stores.rules.requests import EndTransactions, Scan
 from tests.history import checker
 from tests.history.calls import read_calls, read_holds
@@ -68,6 +68,7 @@ class World:
         self.history = Recorder(lambda: self.now)
         # By token: when the store first listed its lease, when it first showed it as over, and when its holder was told.
         self.listed: dict[int, float] = {}
+        self.entries: dict[int, Holder] = {}
         self.ended: dict[int, float] = {}
         self.told: dict[int, tuple[str, float]] = {}
         # When a record was written, and the name and token of its writer.
@@ -238,10 +239,14 @@ class World:
         live = {unique(name, each.token) for each in body.holders if not each.ended}
         for token in {unique(name, each.token) for each in before.holders} - live:
             self.ended.setdefault(token, self.now)
-        for token in holders.keys() - self.listed.keys():
-            self.listed[token] = self.now
-            if open_ones := [each for of, each in self.transactions if of == name and unique(of, each) not in holders]:
-                self.wrong.append(f"at {self.now:.4f} {name!r} was granted beside a transaction of {open_ones}")
+        for each in body.holders:
+            if (token := unique(name, each.token)) not in self.listed:
+                self.listed[token], self.entries[token] = self.now, each
+                for former in (self.entries[unique(of, other)] for of, other in self.transactions if of == name):
+                    if former.slot == each.slot or 1 in (former.max_leaders, each.max_leaders):
+                        self.wrong.append(
+                            f"at {self.now:.4f} {name!r} was granted beside a transaction of {former.token}"
+                        )
         for revocation in body.revocations.keys() - before.revocations.keys():
             for token in (unique(name, each) for each in body.revocations[revocation]):
                 self.revoked.add(token)

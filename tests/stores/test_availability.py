@@ -23,7 +23,7 @@ from tenure.errors import LossReason
 from tenure.stores import Swap, lookup
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.records import WRITES_MAX
-from tenure.types import NotHeld
+from tenure.types import Extended, NotHeld
 from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 
@@ -71,6 +71,19 @@ def stored(url: str) -> NameBody:
     with contextlib.closing(lookup.find(url).store()) as store:
         store.open(10.0)
         return decode(NameBody, "n/job", store.read("n/job", 10.0).value)
+
+
+def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the size of each batch from now on."""
+    provider, sizes = lookup.find(url).provider, []
+    many = provider.many
+
+    def counted(store: Any, requests: Any, timeout: float) -> Any:
+        sizes.append(len(requests))
+        return many(store, requests, timeout)
+
+    monkeypatch.setattr(provider, "many", counted)
+    return sizes
 
 
 def test_writer_that_is_killed_in_a_burst_leaves_little_to_settle(server: Any, url: str) -> None:
@@ -146,22 +159,64 @@ def test_revoked_holder_writes_its_last_checkpoint(url: str) -> None:
 
 
 def test_concurrent_calls_share_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    provider, sizes = lookup.find(url).provider, []
-    many = provider.many
-
-    def counted(store: Any, requests: Any, timeout: float) -> Any:
-        sizes.append(len(requests))
-        return many(store, requests, timeout)
-
     async def burst() -> None:
         async with await tenure.aio.connect(url, timeout=30) as coordinator:
             leases = await asyncio.gather(*(coordinator.acquire(f"job-{number}") for number in range(200)))
             assert all(await asyncio.gather(*(lease.release() for lease in leases if lease)))
 
-    monkeypatch.setattr(provider, "many", counted)
+    sizes = count_requests(url, monkeypatch)
     asyncio.run(burst())
     assert sum(sizes) >= 400
     assert len(sizes) < sum(sizes) / 3
+
+
+def test_long_queue_in_one_process_does_not_slow_the_hand_over(
+    server: Any, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def backlog(far: str) -> None:
+        async with await tenure.aio.connect(far, timeout=30) as coordinator:
+
+            async def take() -> None:
+                lease = await coordinator.acquire("job", wait_time=100)
+                assert lease is not None
+                assert await lease.release()
+
+            await asyncio.gather(*(take() for _ in range(150)))
+
+    sizes = count_requests(url, monkeypatch)
+    with distant(server, url, 0.002) as far:
+        asyncio.run(backlog(far))
+    assert sum(sizes) < 150 * 8
+
+
+def test_holders_of_one_group_share_their_renewals(server: Any, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def crowd(far: str) -> None:
+        async with await tenure.aio.connect(far) as coordinator:
+            taking = (coordinator.acquire("job", max_leaders=100, lease_time=60) for _ in range(100))
+            leases = [lease for lease in await asyncio.gather(*taking) if lease]
+            assert len({lease.slot for lease in leases}) == 100
+            sizes = count_requests(url, monkeypatch)
+            assert all(isinstance(each, Extended) for each in await asyncio.gather(*(each.extend() for each in leases)))
+            assert all(await asyncio.gather(*(each.release() for each in leases)))
+            assert sum(sizes) < 50
+
+    with distant(server, url, 0.02) as far:
+        asyncio.run(crowd(far))
+
+
+def test_late_grant_is_renewed_immediately(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    provider = lookup.find(url).provider
+    many = provider.many
+
+    def slow_grant(store: Any, requests: Any, timeout: float) -> Any:
+        if any(each.key == "n/job" for each in requests):
+            monkeypatch.undo()
+            threading.Event().wait(1.4)
+        return many(store, requests, timeout)
+
+    monkeypatch.setattr(provider, "many", slow_grant)
+    with tenure.connect(url) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
+        assert not lease.lost.wait(0.8)
 
 
 @pytest.mark.long

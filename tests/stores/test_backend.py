@@ -21,9 +21,9 @@ from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records, sweep
-from tenure.stores.rules.bodies import Holder, NameBody, Stamp, Waiter
+from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp, Waiter
 from tenure.stores.rules.documents import Draft
-from tenure.stores.rules.names import EVENTS_KEPT
+from tenure.stores.rules.names import EVENTS_KEPT, NOTES_MAX_BYTES
 from tenure.stores.rules.requests import Rule
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
@@ -498,12 +498,37 @@ def test_sweep_deletes_only_what_is_over(
     coordinator.records.delete("deleted")
     eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has run out")
     store = lookup.find(url).store()
-    run(coordinator, lambda backend: sweep.sweep(backend._rules))
+    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
     assert len(store.scan("", None, 1.0)[0]) == 6
     monkeypatch.setattr(sweep, "IDLE_S", -1.0)
-    run(coordinator, lambda backend: sweep.sweep(backend._rules))
+    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
     assert sorted(store.scan("", None, 1.0)[0]) == ["n/held", "r/kept", "swept"]
     assert held(coordinator, "free").token > free.token
+
+
+def test_sweep_continues_after_an_error(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held(coordinator).release()
+    coordinator.records.put("deleted", b"")
+    coordinator.records.delete("deleted")
+    monkeypatch.setattr(sweep, "_idle", lambda _, body: not body.at or type(body) is not Body)
+    lose_next_answer(monkeypatch, "n/")
+    assert isinstance(coordinator._backend, StoreBackend)
+    one_pass = sweep.Sweep(coordinator._backend._rules)
+    run(coordinator, lambda _: one_pass.run())
+    assert list(lookup.find(url).store().scan("", None, 1.0)[0]) == ["swept"]
+
+
+def test_combined_grants_leave_the_room_that_renewals_need(coordinator: tenure.Coordinator, url: str) -> None:
+    async def crowd() -> list[Any]:
+        options: dict[str, Any] = {"max_leaders": 100, "metadata": {"text": "x" * 4000}}
+        return await asyncio.gather(
+            *(coordinator.aio.acquire("job", **options) for _ in range(60)), return_exceptions=True
+        )
+
+    assert 30 < sum(not isinstance(each, tenure.Unavailable) for each in asyncio.run(crowd())) < 60
+    assert len(lookup.find(url).store().read("n/job", 1.0).value or b"") < NOTES_MAX_BYTES
 
 
 def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenure.Coordinator) -> None:

@@ -276,6 +276,25 @@ def test_successor_waits_for_a_fenced_transaction_and_the_next_one_is_refused(ur
         assert not lease.release()
 
 
+def test_transaction_of_a_former_holder_blocks_only_its_own_slot(url: str) -> None:
+    with tenure.connect(url) as coordinator, psycopg.connect(url) as connection:
+        with held(coordinator, max_leaders=2, lease_time=60) as lease:
+            fence(connection, lease)
+        with held(coordinator, max_leaders=2) as other:
+            assert other.slot != lease.slot
+            assert coordinator.acquire("job", max_leaders=2, wait_time=0.2) is None
+            connection.commit()
+            assert held(coordinator, max_leaders=2).release()
+
+
+def test_end_of_the_min_lease_time_does_not_abort_a_transaction(url: str) -> None:
+    with tenure.connect(url) as coordinator, psycopg.connect(url) as connection:
+        with held(coordinator, lease_time=60, min_lease_time=0.2) as lease:
+            fence(connection, lease)
+        assert coordinator.acquire("job", wait_time=0.8) is None
+        connection.commit()
+
+
 def test_fence_refuses_a_holder_that_does_not_know_of_its_loss(url: str) -> None:
     with tenure.connect(url) as coordinator, held(coordinator) as lease, psycopg.connect(url) as connection:
         connection.execute("DELETE FROM tenure_documents WHERE key = 'n/job'")

@@ -67,7 +67,9 @@ def _drop_and_forget_transactions(own: Names, body: Any, *rest: Any) -> None:
 
 def _drop_and_abort_transactions(own: Names, body: Any, entry: Any, *_: Any) -> None:
     _drop(own, body, entry)
-    body.former += tuple(FormerHolder(each.token, own._documents.stamp(0.0)) for each in body.holders)
+    body.former += tuple(
+        FormerHolder(each.token, entry.slot, each.max_leaders, own._documents.stamp(0.0)) for each in body.holders
+    )
 
 
 # Each is the world that shows it, and what to replace.

@@ -38,7 +38,7 @@ from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.records import record_in
 from tenure.stores.rules.requests import Rule
-from tenure.stores.rules.sweep import IDLE_S, sweep
+from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
 from tenure.stores.views import RecordFeed, Views
@@ -54,8 +54,10 @@ T = TypeVar("T")
 def _sweep(holding: Holding) -> None:
     loop = holding.loop
     if not loop.closing:
-        holding.spawn("sweep", lambda _: sweep(holding.rules), loop.clock() + IDLE_S / 2).background = True
-        loop.call_later(IDLE_S * loop.random.uniform(1.0, 1.2), _sweep, holding)
+        sweep = Sweep(holding.rules)
+        task = holding.spawn("sweep", lambda _: sweep.run(), float("inf"))
+        task.background = True
+        task.ended = lambda _: loop.call_later(IDLE_S * loop.random.uniform(1.0, 1.2), _sweep, holding)
 
 
 class StoreBackend(Backend):

@@ -39,6 +39,8 @@ LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 # A renewal waits behind another call for at most this part of its lease time.
 RENEWAL_PATIENCE: Final = 0.1
+# A grant that took longer than this part of the time between two renewals is renewed immediately.
+LATE_GRANT: Final = 0.25
 _OBSTACLES: Final = {
     "queue": "its first waiter has not answered yet",
     "fenced": "a transaction that its last holder fenced is still open",
@@ -214,6 +216,12 @@ class Holding:
         self._prolong(lease)
         before = hold.previous
         self.held.add(lease, None, f" after={before.reason or before.kind} previous={before.node}" if before else "")
+        if (
+            spec.auto_extend
+            and self.loop.clock() - (hold.end - spec.lease_ms / 1000) > lease.renew_every_s * LATE_GRANT
+        ):
+            # The timer of the first renewal starts only now, but the lease began before the grant was sent.
+            self._renew_soon(lease)
         if not self._looking:
             self._looking = True
             self.loop.call_later(LISTEN_AFTER_S, self._look)

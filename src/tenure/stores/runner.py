@@ -22,8 +22,7 @@ from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.lookup import Target
-from tenure.stores.rules.documents import refused
-from tenure.stores.rules.names import EVERYBODY
+from tenure.stores.rules.documents import EVERYBODY, refused
 from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, Scan, StoreRequest
 from tenure.stores.sender import Job, Sender
 from tenure.stores.store import Read, Swap

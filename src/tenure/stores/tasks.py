@@ -11,7 +11,18 @@ from typing import Any, Final, Generic, TypeVar
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, closing_error
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Awaited, TaskWaiter
-from tenure.stores.rules.requests import Admit, DescribeEpoch, Pause, Request, Rule, StoreRequest, Together, Turn
+from tenure.stores.rules.contention import PRIORITY
+from tenure.stores.rules.requests import (
+    Admit,
+    DescribeEpoch,
+    Passenger,
+    Pause,
+    Request,
+    Rule,
+    StoreRequest,
+    Together,
+    Turn,
+)
 from tenure.stores.runner import NO_ANSWER, RETRY_MAX_S, StoreLoop
 from tenure.stores.sender import Job
 from tenure.stores.store import Read, Swap
@@ -48,7 +59,9 @@ class Line:
 
 
 def _keeps_turn(request: Request, key: str) -> bool:
-    return request.key == key if isinstance(request, (Swap, Read, Turn)) else isinstance(request, DescribeEpoch)
+    if isinstance(request, (Swap, Read, Turn)):
+        return request.key in (key, PRIORITY + key)
+    return request.keeps_turn if isinstance(request, Pause) else isinstance(request, DescribeEpoch)
 
 
 class Task(Awaited, Generic[T]):
@@ -130,10 +143,10 @@ class Task(Awaited, Generic[T]):
         """End the call. A swap that is in flight is awaited first, so that what follows can undo it."""
         self._given_up = True
         if not self._swapping():
-            self._end(None, closing_error(self._about, applied_unknown=self.unsure))
+            self._end(None, closing_error(self._about, applied_unknown=self._in_doubt()))
 
     def on_stopped(self) -> None:
-        self.finish(None, closing_error(self._about, applied_unknown=self.unsure or self._swapping()))
+        self.finish(None, closing_error(self._about, applied_unknown=self._in_doubt()))
 
     # For its rule and its loop.
 
@@ -214,6 +227,8 @@ class Task(Awaited, Generic[T]):
             self._turn = self._turn or self._enter(request.key, 1, now)
             if self._turn.admits(self):
                 return False
+            if request.passenger is not None:
+                request.passenger.on_done = lambda: loop.post(self._check_passenger, request.passenger)
             self._request, self._timer = request, loop.call_later(min(left_s, self.patience_s), self._check_turn)
             return True
         if isinstance(request, Admit):
@@ -264,13 +279,21 @@ class Task(Awaited, Generic[T]):
         detail = f"{self._about}: {loop.target.shown}: {reason}"
         error = (
             Indeterminate(detail, f"it may have happened; {hint}")
-            if self.unsure
+            if self._in_doubt()
             else Unavailable(detail, f"it did not happen; {hint}")
         )
         error.answered = answered
         self._end(None, error)
 
+    def _in_doubt(self) -> bool:
+        """Whether something that this task asked for may have been written without its knowledge."""
+        passenger = self._passenger()
+        return self.unsure or self._swapping() or (passenger is not None and passenger.in_doubt)
+
     def _clear(self) -> None:
+        if (passenger := self._passenger()) is not None:
+            self.unsure |= passenger.in_doubt
+            passenger.on_done = None
         self._request = None
         for job in self._jobs:
             job.dropped = True
@@ -310,10 +333,22 @@ class Task(Awaited, Generic[T]):
         ):
             self._resume(None)
 
+    def _passenger(self) -> Passenger | None:
+        return self._request.passenger if isinstance(self._request, Turn) else None
+
+    def _check_passenger(self, passenger: Passenger | None) -> bool:
+        if passenger is None or not passenger.done or passenger is not self._passenger():
+            return False
+        self._leave_turn()
+        self._resume(None)
+        return True
+
     def _check_turn(self) -> None:
         """Overtake a task that has had the turn for too long, so that a request without an answer holds up nobody else."""
         line, now = self._turn, self._loop.clock()
         assert line is not None
+        if self._check_passenger(self._passenger()):
+            return
         wait_s = min(line.moved_at + self.patience_s, self.until) - now
         if wait_s > 0 and not line.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
@@ -343,7 +378,9 @@ class Task(Awaited, Generic[T]):
     # The end.
 
     def _drop_rule(self) -> None:
-        self._rule = None
+        rule, self._rule = self._rule, None
+        if rule is not None:
+            rule.close()
         self._leave_turn()
 
     def _gone(self) -> None:

@@ -92,6 +92,8 @@ class FormerHolder(NamedTuple):
     """A lease that may still have fenced transactions open. They may be aborted when ``stamp`` is over."""
 
     token: int
+    slot: int
+    max_leaders: int
     stamp: Stamp
 
 

@@ -7,10 +7,10 @@ from typing import NamedTuple
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
 from tenure.stores.rules.bodies import Candidate, NameBody
-from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.documents import EVERYBODY, Draft
 from tenure.stores.rules.grants import Refusal
 from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.names import EVERYBODY, GROWTH_MAX_BYTES, check_room
+from tenure.stores.rules.names import GROWTH_MAX_BYTES, check_room
 from tenure.stores.rules.requests import Rule
 
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from tenure.core.errors import CoordinationError, Unavailable
+from tenure.core.errors import Unavailable
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
-from tenure.stores.rules.requests import Pause, Rule, Scan, Together, Turn
+from tenure.stores.rules.requests import Passenger, Pause, Rule, Scan, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
 ROOT: Final = "root"
+# The ``wake`` of a write that concerns all waiters and holders.
+EVERYBODY: Final = "*"
 NUMBERS_PER_S: Final = 1 << 21
 # By how much both wall clocks must be past the end of a period.
 SLACK_S: Final = 1.0
@@ -22,6 +24,9 @@ SLACK_S: Final = 1.0
 READING_S: Final = 60.0
 CACHED_MAX: Final = 512
 STAMPS_MAX: Final = 50_000
+# Combined edits must not grow a document beyond this size, because each of them has only checked the room for itself.
+COMBINED_MAX_BYTES: Final = 160 * 1024
+_RENEWALS_ADD_BYTES: Final = 1024
 
 T = TypeVar("T")
 
@@ -78,6 +83,56 @@ class Changed(Generic[B, T]):
     began: float
 
 
+class _Edit(Passenger):
+    """One caller's edit, from when it begins to wait until it has its result or its error.
+
+    Attributes:
+        carrier: the edit whose task sends this one.
+    """
+
+    carrier: _Edit | None = None
+    error: Exception | None = None
+    result: Changed[Any, Any]
+
+    def __init__(self, apply: Callable[[Draft[Any]], object], pause_max_s: float) -> None:
+        self.apply = apply
+        self.pause_max_s = pause_max_s
+
+    def finish(self, result: Changed[Any, Any], error: Exception | None) -> None:
+        self.result, self.error, self.done, self.carrier = result, error, True, None
+        if self.on_done is not None:
+            self.on_done()
+
+
+class _Outcome(NamedTuple):
+    """What an edit did to one version of a document. It counts only if that version turns out to be the current one."""
+
+    value: object
+    error: Exception | None
+    writes: bool
+    fenced: bool
+
+
+def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Outcome]]:
+    """Run the edits one after the other. The combined draft has ``force`` if it must be written."""
+    combined, outcomes = Draft(body, seen, durable=False), []
+    for edit in edits:
+        draft = Draft(copy(combined.body), seen)
+        try:
+            value = edit.apply(draft)
+        except Exception as error:
+            outcomes.append(_Outcome(None, error, False, False))
+            continue
+        if writes := draft.force or draft.body != combined.body:
+            combined.body, combined.force = draft.body, True
+            combined.durable |= draft.durable
+            combined.fences += draft.fences
+            if draft.wake and combined.wake != EVERYBODY:
+                combined.wake = draft.wake
+        outcomes.append(_Outcome(value, None, writes, bool(draft.fences)))
+    return combined, outcomes
+
+
 class Documents:
     """What one process knows about the documents and the store's clock.
 
@@ -99,6 +154,7 @@ class Documents:
         self.epoch: str | None = None
         self.on_epoch: Callable[[], object] = lambda: None
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
+        self._waiting: dict[str, dict[_Edit, None]] = {}
         self._over_at: OrderedDict[str, float] = OrderedDict()
         # By key: the last tick in which this process checked for a request for priority, and until when it pauses.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
@@ -190,14 +246,14 @@ class Documents:
         self._note(answers[-1][1], sent)
         return answers
 
-    def write(self, key: str, draft: Draft[B]) -> Swap:
+    def write(self, key: str, draft: Draft[B], grow_to: int = DOCUMENT_MAX_BYTES) -> Swap:
         """Return the swap that replaces the document which the draft was made from."""
         body = draft.body
         body.streak = min(body.streak + 1, BUSY_STREAK) if self._just_written(body) else 0
         body.at, body.wall = self.time_in(body), round(self.wall(), 3)
         write_id = self.new_id()
         value = encode(body, write_id)
-        if len(value) > DOCUMENT_MAX_BYTES:
+        if len(value) > min(DOCUMENT_MAX_BYTES, max(grow_to, len(draft.seen.value or b"") + _RENEWALS_ADD_BYTES)):
             raise refused(
                 f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names"
             )
@@ -219,42 +275,76 @@ class Documents:
     ) -> Rule[Changed[B, T]]:
         """Read, edit and swap until the swap succeeds. A cached document may lead to a swap, but never to an answer.
 
+        The edits that wait for one document are combined into one swap, so their number does not add round trips. An edit may run
+        several times, also after a swap that contained it has landed without an answer.
+
         Raises Blocked, or what ``edit`` raises. See ``Race`` for ``pause_max_s``.
         """
-        yield Turn(key)
+        mine = _Edit(edit, pause_max_s)
+        waiting = self._waiting.setdefault(key, {})
+        waiting[mine] = None
+        try:
+            yield Turn(key, mine)
+        finally:
+            mine.carrier = None
+            del waiting[mine]
+            if not waiting:
+                del self._waiting[key]
+        if not mine.done:
+            # This includes the edits of an earlier carrier, which has failed or hangs.
+            edits = [mine, *(each for each in waiting if not each.done)]
+            for each in edits:
+                each.carrier = mine
+            yield from self._carry(kind, key, edits)
+        if mine.error is not None:
+            raise mine.error
+        return mine.result
+
+    def _carry(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
+        """Finish the first edit, and the others for as long as they belong to it."""
+        mine = edits[0]
         seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
         before = cached if isinstance(cached, kind) else None
-        race, fresh = Race(pause_max_s), False
-        while True:
-            while self.clock() - self._read_at > READING_S:
-                seen, before, fresh = (yield from self.read(key)), None, True
-            began = self.clock()
-            try:
-                before = before or decode(kind, key, seen.value)
-                draft = Draft(copy(before), seen)
-                value = edit(draft)
-            except CoordinationError:
-                if fresh:
-                    raise
+        race, fresh = Race(min([each.pause_max_s for each in edits])), False
+        while edits := [each for each in edits if each.carrier is mine and not each.done]:
+            if self.clock() - self._read_at > READING_S:
                 seen, before, fresh = (yield from self.read(key)), None, True
                 continue
-            if draft.force or draft.body != before:
+            began = self.clock()
+            before = before or decode(kind, key, seen.value)
+            draft, outcomes = _apply(edits, before, seen)
+            if draft.force:
                 if (yield from self.take_turns(key, before, race)):
-                    yield Turn(key)
                     fresh = False
                     continue
-                done, seen = yield from self.swap(self.write(key, draft))
-                if seen.blocked:
-                    raise Blocked
+                try:
+                    swap = self.write(key, draft, COMBINED_MAX_BYTES if len(edits) > 1 else DOCUMENT_MAX_BYTES)
+                except Unavailable:
+                    if len(edits) == 1:
+                        raise
+                    del edits[1:]
+                    continue
+                writers = [
+                    each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes and not each.in_doubt
+                ]
+                for each in writers:
+                    each.in_doubt = True
+                done, seen = yield from self.swap(swap)
+                for each in writers:
+                    each.in_doubt = False
                 if not done:
                     race.lost(began, self.clock())
             elif not (done := fresh):
                 seen = yield from self.read(key)
+            for each, outcome in zip(edits, outcomes, strict=True):
+                if each.carrier is mine and (done or (seen.blocked and outcome.fenced)):
+                    each.finish(
+                        Changed(outcome.value, draft.body, seen.epoch, began), outcome.error if done else Blocked()
+                    )
             if done:
                 entry: tuple[Seen, Body] = (seen, draft.body)
                 _remember(self._cache, key, entry)
-                return Changed(value, draft.body, seen.epoch, began)
-            before, fresh = None, True
+            seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, True
 
     # Contention: see ``contention.py``.
 
@@ -275,7 +365,7 @@ class Documents:
             checked, pause_until = self._checked.get(key, (None, 0.0))
             if now < pause_until:
                 pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
-                yield Pause(pause_s)
+                yield Pause(pause_s, keeps_turn=True)
                 race.losses = 0
             elif checked != tick and not race.checked:
                 race.checked = True

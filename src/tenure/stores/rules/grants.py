@@ -11,9 +11,9 @@ from typing import Final, Literal, NamedTuple
 from tenure.core.arguments import AcquireSpec
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import Event, Holder, NameBody, Waiter
-from tenure.stores.rules.documents import Blocked, Draft
+from tenure.stores.rules.documents import EVERYBODY, Blocked, Draft
 from tenure.stores.rules.leases import Hold, LeaseRules
-from tenure.stores.rules.names import EVERYBODY, GROWTH_MAX_BYTES, NAMES, check_room, holder, update
+from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
 from tenure.stores.rules.requests import EndTransactions, Rule
 
 # A grant that is confirmed later than this is given back. Its swap may have created a document that was used and swept meanwhile.
@@ -45,6 +45,8 @@ class Acquisition:
         veto: may refuse a grant for which there is room.
         tokens: when, and in which epoch, each token was chosen that an attempt may have written.
         queued: an attempt may have joined the queue.
+        slots: the free slots that the last attempt could choose from. It tried the first one.
+        blocked: the slots in which it has found a fenced transaction.
     """
 
     name: str
@@ -54,6 +56,8 @@ class Acquisition:
     veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
     tokens: dict[int, tuple[float, str]] = field(default_factory=dict)
     queued: bool = False
+    slots: list[int] = field(default_factory=list)
+    blocked: set[int] = field(default_factory=set)
 
     @property
     def node(self) -> str:
@@ -77,7 +81,12 @@ class GrantRules:
         try:
             done = yield from self._names.grow(request.name, functools.partial(self._grant, request, wait, epoch))
         except Blocked:
-            return (yield from self._end_transactions(request.name))
+            refusal = yield from self._end_transactions(request.name)
+            if len(request.slots) > 1:
+                request.blocked.add(request.slots[0])
+                return Refusal("again")
+            request.blocked.clear()
+            return refusal
         if isinstance(entry := done.value, Refusal):
             if entry.why == "unsettled":
                 yield from self._names.settle(request.name, done.body)
@@ -174,12 +183,16 @@ class GrantRules:
         documents, body, spec = self._documents, draft.body, request.spec
         check_room(draft, GROWTH_MAX_BYTES)
         taken = {each.slot for each in body.holders}
+        free = (slot for slot in range(spec.max_leaders) if slot not in taken and slot not in request.blocked)
+        request.slots = list(itertools.islice(free, 2)) or [
+            next(slot for slot in itertools.count() if slot not in taken)
+        ]
         lease_s = spec.lease_ms / 1000
         client = request.client if spec.free_early else ""
         mine = Holder(
             request.id,
             token=documents.number_after(body.token),
-            slot=next(slot for slot in itertools.count() if slot not in taken),
+            slot=request.slots[0],
             node=request.node,
             max_leaders=spec.max_leaders,
             lease_time=lease_s,
@@ -191,7 +204,11 @@ class GrantRules:
             minimum=documents.stamp(spec.min_ms / 1000) if client and spec.min_ms else None,
         )
         request.tokens[mine.token] = (documents.clock(), draft.seen.epoch)
-        draft.fences, body.former = tuple(each.token for each in body.former), ()
+        if body.former:
+            others = tuple(
+                each for each in body.former if each.slot != mine.slot and each.max_leaders == mine.max_leaders
+            )
+            draft.fences, body.former = tuple(each.token for each in body.former if each not in others), others
         body.token, body.epoch, body.claimed = mine.token, draft.seen.epoch, None
         body.holders += (mine,)
         self._names.add_event(body, "granted", mine)

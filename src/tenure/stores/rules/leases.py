@@ -12,11 +12,9 @@ from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import Event, Holder, NameBody, RecordBody, Stamp
-from tenure.stores.rules.documents import Changed, Documents, Draft
+from tenure.stores.rules.documents import EVERYBODY, Changed, Documents, Draft
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.names import (
-    EVERYBODY,
-    NAMES,
     NOTES_MAX_BYTES,
     Names,
     check_room,
@@ -25,7 +23,7 @@ from tenure.stores.rules.names import (
     update,
     was_revoked,
 )
-from tenure.stores.rules.requests import Rule, Turn
+from tenure.stores.rules.requests import Rule
 from tenure.stores.store import Seen
 
 REVOCATIONS_KEPT: Final = 8
@@ -59,8 +57,6 @@ class Hold:
         epoch: of the last confirmed renewal.
         writes: by record, the number of writes whose outcome is not known.
         written: the records that were written since the holder last edited its entry.
-        edits: how often the holder has put ``writes`` into its entry.
-        confirmed: the last of these edits that the store has confirmed.
         previous: the event that ended the slot's last lease.
         released: a release has begun, so no renewal and no write follows.
         gone: a record write has found that the store no longer lists the lease.
@@ -74,8 +70,6 @@ class Hold:
     epoch: str
     writes: Counter[str] = field(default_factory=Counter)
     written: dict[str, LastWrite] = field(default_factory=dict)
-    edits: int = 0
-    confirmed: int = 0
     previous: Event | None = None
     released: bool = False
     gone: bool = False
@@ -135,25 +129,22 @@ class LeaseRules:
     def note_writes(self, hold: Hold) -> Rule[bool]:
         """Put ``hold.writes`` into the holder's entry. Returns False if the lease is over.
 
-        Concurrent calls share one swap. A lease that was revoked without force may write until it expires.
+        A lease that was revoked without force may write until it expires.
         """
 
-        def edit(draft: Draft[NameBody]) -> int:
+        def edit(draft: Draft[NameBody]) -> bool:
             mine = self._live_entry(hold, draft)
             if isinstance(mine, LossReason):
-                return 0
+                return False
             if len(hold.writes) > len(mine.writes):
                 check_room(draft, NOTES_MAX_BYTES)
             # Even if the entry has these keys already: an earlier edit without them may still be in flight.
             draft.force = True
             self._rewrite(hold, draft.body, mine)
-            return hold.edits
+            return True
 
-        needed = hold.edits + 1
-        yield Turn(NAMES + hold.name)
-        if hold.confirmed < needed and self.may_write(hold):
-            confirmed = (yield from self.names.grow(hold.name, edit)).value
-            hold.confirmed, hold.gone = max(hold.confirmed, confirmed), hold.gone or not confirmed
+        if self.may_write(hold) and not (yield from self.names.grow(hold.name, edit)).value:
+            hold.gone = True
         return self.may_write(hold)
 
     def may_write(self, hold: Hold) -> bool:
@@ -208,7 +199,6 @@ class LeaseRules:
     def _rewrite(self, hold: Hold, body: NameBody, mine: Holder) -> Holder:
         """Update the holder's own entry. This drops the notes of writes that have ended, so no later write may build on them."""
         hold.written = {}
-        hold.edits += 1
         self._prevail(body, mine)
         return update(body, mine._replace(used=True, writes=tuple(hold.writes)))
 
@@ -241,7 +231,7 @@ class LeaseRules:
         """Release a lease. ``keep`` is the rest of its ``min_lease_time``. See ``Names.drop`` for ``abort_after``."""
         body = draft.body
         if keep is not None and not entry.revoked:
-            self.names.end_but_keep_slot(body, entry, keep)
+            self.names.end_but_keep_slot(body, entry, keep, abort_after)
             # The first waiter learns when the slot will be free.
             waiters.wake_first(draft)
         else:

@@ -17,7 +17,6 @@ from tenure.stores.store import Seen
 
 NAMES: Final = "n/"
 RECORDS: Final = "r/"
-EVERYBODY: Final = "*"
 EVENTS_KEPT: Final = 16
 # New holders and candidates are refused above the first size, and new waiters and record writes above the second. The rest of a
 # document is reserved for the edits that must never fail: renewals, releases, revocations and expiries.
@@ -97,18 +96,19 @@ class Names:
         The transactions may be aborted when ``abort_after`` is over, which by default is when the lease would have expired.
         """
         body.holders = tuple([each for each in body.holders if each.id != entry.id])
-        self._abandon_writes(body, entry)
-        if self._fences:
-            body.former += (FormerHolder(entry.token, abort_after or entry.stamp),)
+        if not entry.ended:
+            self._retire(body, entry, abort_after)
 
-    def end_but_keep_slot(self, body: NameBody, entry: Holder, until: Stamp) -> None:
+    def end_but_keep_slot(self, body: NameBody, entry: Holder, until: Stamp, abort_after: Stamp | None) -> None:
         """End a lease whose ``min_lease_time`` is not over yet."""
-        self._abandon_writes(body, entry)
+        self._retire(body, entry, abort_after)
         update(body, entry._replace(stamp=until, ended=True, writes=(), renew_every=0.0, minimum=None))
 
-    def _abandon_writes(self, body: NameBody, entry: Holder) -> None:
+    def _retire(self, body: NameBody, entry: Holder, abort_after: Stamp | None) -> None:
         if entry.writes:
             body.unsettled += tuple(Unsettled(key, entry.token) for key in entry.writes)
+        if self._fences:
+            body.former += (FormerHolder(entry.token, entry.slot, entry.max_leaders, abort_after or entry.stamp),)
 
     def tidy(self, body: NameBody, spare: str = "") -> None:
         """Drop the holders and candidates whose time is over, except the acquisition ``spare``."""

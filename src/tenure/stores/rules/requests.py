@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeVar
 
 from tenure.stores.store import Read, Swap
@@ -34,10 +34,27 @@ class Together(NamedTuple):
     requests: tuple[Read | Swap, ...]
 
 
+class Passenger:
+    """Work that a task which waits for its turn leaves to the task that has the turn.
+
+    Attributes:
+        done: the work is finished, so the task no longer needs the turn.
+        in_doubt: a swap that contains the work is in flight, or got no answer.
+        on_done: set by the waiting task.
+    """
+
+    done = in_doubt = False
+    on_done: Callable[[], object] | None = None
+
+
 class Turn(NamedTuple):
-    """Wait until no other task of this process is changing the key. This avoids refused swaps, but safety does not depend on it."""
+    """Wait until no other task of this process is changing the key, or until ``passenger`` is done.
+
+    This avoids refused swaps, but safety does not depend on it. The task keeps the turn until it asks for something else.
+    """
 
     key: str
+    passenger: Passenger | None = None
 
 
 class Admit(NamedTuple):
@@ -51,6 +68,7 @@ class Pause(NamedTuple):
     """Wait for this long, or until the task is woken."""
 
     seconds: float
+    keeps_turn: bool = False
 
 
 StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh

@@ -12,10 +12,12 @@ from tenure.stores.rules.documents import Documents, Draft
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import NAMES, RECORDS
 from tenure.stores.rules.requests import Rule
-from tenure.stores.store import Seen, Swap
+from tenure.stores.store import Swap
 
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"
+# Enough to keep up with thousands of new names per second, and few enough not to delay other calls.
+DELETED_AT_A_TIME: Final = 32
 _KINDS: Final[dict[str, type[Body]]] = {NAMES: NameBody, RECORDS: RecordBody, PRIORITY: PriorityBody}
 
 
@@ -24,45 +26,66 @@ def _idle(documents: Documents, body: Body) -> bool:
     return min(documents.store_time() - body.at, documents.wall() - body.wall) > IDLE_S
 
 
-def sweep(rules: LeaseRules) -> Rule[None]:
-    """Sweep, unless another process has done so lately."""
-    documents = rules.documents
+class Sweep:
+    """One pass over all documents. If its rule is started again after an error, it continues where it was."""
 
-    def begin(draft: Draft[Body]) -> bool:
-        draft.force = _idle(documents, draft.body)
-        return draft.force
+    def __init__(self, rules: LeaseRules) -> None:
+        self._rules = rules
+        self._documents = rules.documents
+        self._prefixes: list[str] | None = None
+        self._cursor: object | None = None
 
-    if not (yield from documents.change(Body, SWEPT, begin)).value:
-        return
-    for prefix, kind in _KINDS.items():
-        cursor = None
-        while True:
-            page, cursor = yield from documents.scan(prefix, cursor)
+    def run(self) -> Rule[None]:
+        """Sweep, unless another process has begun to do so lately."""
+        documents = self._documents
+
+        def begin(draft: Draft[Body]) -> bool:
+            draft.force = _idle(documents, draft.body)
+            return draft.force
+
+        if self._prefixes is None:
+            self._prefixes = list(_KINDS) if (yield from documents.change(Body, SWEPT, begin)).value else []
+        while self._prefixes:
+            # A cursor can expire during an outage, so it is used only once.
+            cursor, self._cursor = self._cursor, None
+            page, self._cursor = yield from documents.scan(self._prefixes[0], cursor)
+            kind = _KINDS[self._prefixes.pop(0) if self._cursor is None else self._prefixes[0]]
+            unused = []
             for key, seen in page.items():
                 with contextlib.suppress(ProtocolError):
-                    yield from _sweep_one(rules, key, seen, decode(kind, key, seen.value))
-            if cursor is None:
-                break
+                    draft = Draft(decode(kind, key, seen.value), seen, durable=False)
+                    if (yield from self._is_unused(key, draft.body)):
+                        unused.append((key, draft))
+            for start in range(0, len(unused), DELETED_AT_A_TIME):
+                yield from self._delete(dict(unused[start : start + DELETED_AT_A_TIME]))
 
+    def _is_unused(self, key: str, body: Body) -> Rule[bool]:
+        if not _idle(self._documents, body):
+            return False
+        if isinstance(body, RecordBody):
+            return body.value is None and not body.keep
+        if isinstance(body, NameBody):
+            names = self._rules.names
+            names.tidy(body)
+            if body.holders or body.candidates:
+                return False
+            if body.unsettled:
+                # The holder must be gone from the store before its writes are settled. The next sweep deletes the document.
+                name = key.removeprefix(NAMES)
+                yield from names.settle(name, (yield from names.tidied(name)))
+                return False
+        return True
 
-def _sweep_one(rules: LeaseRules, key: str, seen: Seen, body: Body) -> Rule[None]:
-    documents = rules.documents
-    if not _idle(documents, body) or (isinstance(body, RecordBody) and (body.value is not None or body.keep)):
-        return
-    if isinstance(body, NameBody):
-        rules.names.tidy(body)
-        if body.holders or body.candidates:
-            return
-        if body.unsettled:
-            # The holder must be gone from the store before its writes are settled. The next sweep deletes the document.
-            name = key.removeprefix(NAMES)
-            yield from rules.names.settle(name, (yield from rules.names.tidied(name)))
-            return
-        if body.former:
-            # The next grant would not know these tokens any more, so their transactions must have ended by now.
-            draft = Draft(body, seen, durable=False, fences=tuple(each.token for each in body.former))
-            body.former = ()
-            done, seen = yield from documents.swap(documents.write(key, draft))
-            if not done:
-                return
-    yield from documents.swap(Swap(key, seen.version, None))
+    def _delete(self, drafts: dict[str, Draft[Body]]) -> Rule[None]:
+        documents, fenced = self._documents, []
+        versions = {key: draft.seen.version for key, draft in drafts.items()}
+        for key, draft in drafts.items():
+            if isinstance(draft.body, NameBody) and draft.body.former:
+                # The next grant would not know these tokens any more, so their transactions must have ended by now.
+                draft.fences, draft.body.former = tuple(each.token for each in draft.body.former), ()
+                fenced.append(documents.write(key, draft))
+        if fenced:
+            for swap, (done, seen) in zip(fenced, (yield from documents.swap_all(fenced)), strict=True):
+                versions[swap.key] = seen.version if done else None
+        if deletions := [Swap(key, version, None) for key, version in versions.items() if version is not None]:
+            yield from documents.swap_all(deletions)

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.stores.rules.bodies import Event, NameBody, Waiter
-from tenure.stores.rules.documents import Documents, Draft
-from tenure.stores.rules.names import EVERYBODY, NOTES_MAX_BYTES, has_room
+from tenure.stores.rules.documents import EVERYBODY, Documents, Draft
+from tenure.stores.rules.names import NOTES_MAX_BYTES, has_room
 
 WAITERS_MAX: Final = 100
 # How long the first waiter has to take a free slot.
