@@ -6,7 +6,7 @@ import importlib
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final
-from urllib.parse import quote, unquote, unquote_plus
+from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
 from tenure.core.errors import UsageError
 from tenure.stores.store import MAX_CONNECTIONS, Store
@@ -43,6 +43,7 @@ _PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
 _QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
+_LOCATION: Final = ("context", "db", "dbname", "host", "hostaddr", "options", "port", "service", "unix_socket", "user")
 _ENCODE: Final = "percent-encode special characters in its password, for example / as %2F and @ as %40"
 
 
@@ -77,6 +78,13 @@ class Target:
             raise UsageError(f"the URL of {self.shown} cannot be read", _ENCODE) from None
         store.max_connections = self.max_connections
         return store
+
+    @property
+    def location(self) -> str:
+        """What distinguishes this store from others, without secrets. The user matters because it can choose the schema."""
+        credentials, at, _ = self.url.partition("//")[2].partition("/")[0].rpartition("@")
+        parameters = sorted(each for each in parse_qsl(self.url.partition("?")[2]) if each[0] in _LOCATION)
+        return f"{self.provider.__name__} {credentials.partition(':')[0]}{at}{self.shown.partition(':')[2]} {parameters} {self.namespace}"
 
     def redact(self, text: str) -> str:
         """Return ``text`` without the secrets of the URL."""

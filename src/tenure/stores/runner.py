@@ -231,7 +231,12 @@ class StoreLoop(CallLoop):
 
     def _explained(self, error: Exception) -> CoordinationError:
         """A new error without the provider's traceback or cause, which may hold the password."""
-        redact = self.target.redact
+        setup = self.store.setup()
+
+        def redact(text: str) -> str:
+            # A password such as "tenure" must not spoil the commands that an administrator is asked to run.
+            return setup.join(map(self.target.redact, text.split(setup) if setup else [text]))
+
         if isinstance(error, (UsageError, AuthenticationError)) and self._accepted:
             return _AccountRefused(redact(error.detail), redact(error.hint))
         if isinstance(error, (UsageError, AuthenticationError, ProtocolError)):

@@ -21,6 +21,8 @@ BATCH_MAX_BYTES: Final = 1 << 20
 # More connections are used when one has been busy for this long without a break, and for at least so many round trips.
 BUSY_S: Final = 0.25
 BUSY_ROUND_TRIPS: Final = 6
+# A second connection helps if the first one hangs. If that one gets no answer either, more would only add to the store's trouble.
+STALLED_CALLS: Final = 2
 # They are closed when they have not been needed for this long.
 TRIM_AFTER_S: Final = 1.0
 
@@ -76,7 +78,7 @@ class Sender:
         # The first job of each call in progress.
         self._flights: set[Job] = set()
         self._busy_since = 0.0
-        self._round_trip_s = 0.0
+        self._answered_at = self._round_trip_s = 0.0
         self._held = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
@@ -94,6 +96,7 @@ class Sender:
         if self._flights and self._parallel_at is not None:
             self._parallel_at = now
         if not isinstance(answers[0], Exception):
+            self._answered_at = now
             # This follows a faster answer quickly and a slower one slowly, so that one slow call does not count as distance.
             self._round_trip_s = min(now - jobs[0].sent_at, self._round_trip_s * 1.5 + 0.005)
         self._held = True
@@ -126,6 +129,8 @@ class Sender:
         if not owner.urgent and sum(not job.owner.urgent for job in flights) >= self.limit - 1:
             return False
         busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self._round_trip_s)
+        if not owner.urgent and len(flights) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
+            return False
         at = self._busy_since + (min(busy_s, owner.patience_s) if owner.urgent else busy_s)
         if (wait_s := at - self._loop.clock()) <= 0:
             return True

@@ -77,11 +77,10 @@ class Witness(LoopListener):
         self._threads.close(0.0)
 
     def _meet(self) -> None:
-        target = self._loop.target
-        # Two stores that get the same name do no harm, because a client's id only occurs in its own store.
-        place = f"{target.provider.__name__} {target.shown.partition(':')[2]} {target.namespace}"
         if not self._loop.stopped:
-            self._neighbours = Neighbours(self, f"tenure-{hashlib.sha256(place.encode()).hexdigest()[:32]}", self._died)
+            # The witness searches its own store, so only the users of one store may meet.
+            place = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
+            self._neighbours = Neighbours(self, f"tenure-{place}", self._died)
 
     def _register(self) -> None:
         if self._neighbours is not None:
