@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import importlib.metadata
-import itertools
-import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
@@ -17,76 +14,19 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason, ProtocolError
-from tenure.stores import FIRST_EPOCH, Document, Seen, lookup
-from tenure.stores.backend import StoreBackend
+from tenure.stores import Document, Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
-from tenure.stores.rules import records, sweep
-from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp, Waiter
+from tenure.stores.rules import records
+from tenure.stores.rules.bodies import NameBody, Waiter
 from tenure.stores.rules.documents import Draft
-from tenure.stores.rules.names import EVENTS_KEPT, NOTES_MAX_BYTES
-from tenure.stores.rules.requests import Rule
+from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
+from tests.stores.support_memory import coordinator as coordinator
+from tests.stores.support_memory import forget as forget
+from tests.stores.support_memory import held, lose_next_answer, real_swap, run
+from tests.stores.support_memory import url as url
 from tests.support import eventually
-
-_urls = (f"memory://backend-{number}" for number in itertools.count())
-_swap = MemoryStore.swap
-
-
-@pytest.fixture
-def url() -> str:
-    return next(_urls)
-
-
-@pytest.fixture
-def coordinator(url: str) -> Iterator[tenure.Coordinator]:
-    opened = tenure.connect(url, timeout=3)
-    yield opened
-    opened.close(limit=0)
-
-
-@pytest.fixture
-def forget(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Gives the store an epoch, and lets it wake no holder. The function empties the store, and starts the next epoch."""
-    epochs, read = [FIRST_EPOCH], MemoryStore.read
-    monkeypatch.setattr(MemoryStore, "read", lambda *asked: read(*asked)._replace(epoch=epochs[-1]))
-
-    def forget() -> None:
-        table = MemoryStore(url, lookup.NAMESPACE)._table
-        with table.lock:
-            table.documents.clear()
-            epochs.append(str(len(epochs)))
-
-    monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
-    return forget
-
-
-def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
-    lease = coordinator.acquire(name, **options)
-    assert lease is not None
-    return lease
-
-
-def run(coordinator: tenure.Coordinator, rule: Callable[[StoreBackend], Rule[Any]]) -> Any:
-    backend = coordinator._backend
-    assert isinstance(backend, StoreBackend)
-    return backend.run(backend.task("test", lambda _: rule(backend), 5.0))
-
-
-def lose_next_answer(
-    monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None
-) -> None:
-    """The next swap of such a key happens, and then its connection breaks."""
-
-    def swap(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
-        answer = _swap(store, key, *rest)
-        if answer[0] and key.startswith(prefix):
-            monkeypatch.setattr(MemoryStore, "swap", _swap)
-            meanwhile()
-            raise ConnectionResetError
-        return answer
-
-    monkeypatch.setattr(MemoryStore, "swap", swap)
 
 
 def test_lost_answer_of_a_grant_is_settled(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,45 +119,15 @@ def test_forced_revocation_stops_a_holder_whose_write_overtakes_it(
 
     def overtaken(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
         if key == "r/key":
-            monkeypatch.setattr(MemoryStore, "swap", _swap)
+            monkeypatch.setattr(MemoryStore, "swap", real_swap)
             coordinator.records.put("key", b"second", lease=lease)
-        return _swap(store, key, *rest)
+        return real_swap(store, key, *rest)
 
     monkeypatch.setattr(MemoryStore, "swap", overtaken)
     with tenure.connect(url) as operator:
         operator.revoke("job", force=True)
     with pytest.raises(tenure.FencedError):
         coordinator.records.put("key", b"third", lease=lease)
-
-
-def test_notes_of_unanswered_writes_do_not_pile_up(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def unanswered(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
-        if key.startswith("r/"):
-            raise ConnectionResetError
-        return _swap(store, key, *rest)
-
-    lease = held(coordinator, lease_time=600)
-    with monkeypatch.context() as outage:
-        outage.setattr(MemoryStore, "swap", unanswered)
-        with pytest.raises(tenure.Indeterminate):
-            coordinator.records.put("key", b"", lease=lease, timeout=0.3)
-
-    def noted() -> Any:
-        lease.extend()
-        return run(coordinator, lambda backend: backend.documents.get(NameBody, "n/job")).holders[0].writes
-
-    eventually(lambda: not noted(), 10.0, "the holder has settled its own write")
-
-
-def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: tenure.Coordinator) -> None:
-    def fill(draft: Draft[NameBody]) -> None:
-        over = Stamp("over", 0.0, 0.0, 0.0)
-        draft.body.holders = tuple(Holder(str(n), n + 1, n, "dead", 99, 1.0, 0.0, over, "x" * 4000) for n in range(42))
-
-    run(coordinator, lambda backend: backend._rules.names.change("job", fill))
-    assert coordinator.acquire("job") is not None
 
 
 def test_new_epoch_is_dated_by_the_first_answer_that_shows_it(url: str, forget: Callable[[], None]) -> None:
@@ -364,27 +274,6 @@ def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(
             assert lease.token > earlier[0]
 
 
-@pytest.mark.parametrize("fenced", [False, True])
-def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
-    def slow(*asked: Any) -> tuple[bool, Seen]:
-        threading.Event().wait(0.02)  # the way to a distant server
-        return _swap(*asked)
-
-    async def burst() -> None:
-        async with await tenure.aio.connect(url, timeout=30) as coordinator:
-            lease = await coordinator.acquire("job", lease_time=1, auto_extend=True)
-            assert lease is not None
-            monkeypatch.setattr(MemoryStore, "swap", slow)
-            under, calls = (lease, 70) if fenced else (None, 280)
-            await asyncio.gather(
-                *(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls))
-            )
-            assert await lease.release()
-            assert not lease.lost.is_set()
-
-    asyncio.run(burst())
-
-
 def test_late_answer_does_not_end_a_lease_that_has_come_back(
     url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -400,13 +289,6 @@ def test_late_answer_does_not_end_a_lease_that_has_come_back(
         forget()
         monkeypatch.setattr(MemoryStore, "read", late)
         lease.verify()
-
-
-def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    held(coordinator).release()
-    monkeypatch.setattr("tenure.stores.rules.grants.GROWTH_MAX_BYTES", 0)
-    with pytest.raises(tenure.Unavailable, match="fill its document"):
-        tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
 
 
 @pytest.mark.parametrize(
@@ -467,7 +349,7 @@ def test_nobody_is_notified_unless_somebody_waits(
 
     def swap(store: MemoryStore, key: str, version: object, new: Document, timeout: float) -> tuple[bool, Seen]:
         wakes.append(new.wake)
-        return _swap(store, key, version, new, timeout)
+        return real_swap(store, key, version, new, timeout)
 
     monkeypatch.setattr(MemoryStore, "swap", swap)
     with held(coordinator) as lease:
@@ -485,50 +367,6 @@ def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator
 
     with tenure.connect(url) as other, ThreadPoolExecutor(2) as threads:
         list(threads.map(take, (coordinator, other), ("ab", "ba")))
-
-
-def test_sweep_deletes_only_what_is_over(
-    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    free, dead = held(coordinator, "free"), held(coordinator, "dead", lease_time=0.1)
-    held(coordinator, "held")
-    free.release()
-    for key in ("kept", "deleted"):
-        coordinator.records.put(key, b"")
-    coordinator.records.delete("deleted")
-    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has run out")
-    store = lookup.find(url).store()
-    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
-    assert len(store.scan("", None, 1.0)[0]) == 6
-    monkeypatch.setattr(sweep, "IDLE_S", -1.0)
-    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
-    assert sorted(store.scan("", None, 1.0)[0]) == ["n/held", "r/kept", "swept"]
-    assert held(coordinator, "free").token > free.token
-
-
-def test_sweep_continues_after_an_error(
-    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    held(coordinator).release()
-    coordinator.records.put("deleted", b"")
-    coordinator.records.delete("deleted")
-    monkeypatch.setattr(sweep, "_idle", lambda _, body: not body.at or type(body) is not Body)
-    lose_next_answer(monkeypatch, "n/")
-    assert isinstance(coordinator._backend, StoreBackend)
-    one_pass = sweep.Sweep(coordinator._backend._rules)
-    run(coordinator, lambda _: one_pass.run())
-    assert list(lookup.find(url).store().scan("", None, 1.0)[0]) == ["swept"]
-
-
-def test_combined_grants_leave_the_room_that_renewals_need(coordinator: tenure.Coordinator, url: str) -> None:
-    async def crowd() -> list[Any]:
-        options: dict[str, Any] = {"max_leaders": 100, "metadata": {"text": "x" * 4000}}
-        return await asyncio.gather(
-            *(coordinator.aio.acquire("job", **options) for _ in range(60)), return_exceptions=True
-        )
-
-    assert 30 < sum(not isinstance(each, tenure.Unavailable) for each in asyncio.run(crowd())) < 60
-    assert len(lookup.find(url).store().read("n/job", 1.0).value or b"") < NOTES_MAX_BYTES
 
 
 def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenure.Coordinator) -> None:
@@ -563,6 +401,17 @@ def test_provider_is_found_by_its_entry_point(monkeypatch: pytest.MonkeyPatch) -
     assert lookup.find("mine+driver://host").provider is MemoryStore
     with pytest.raises(tenure.UsageError, match=r"no store is known for other:.*mine"):
         tenure.connect("other://host")
+
+
+def test_only_users_of_the_same_store_are_witnesses_for_each_other() -> None:
+    def location(url: str) -> str:
+        return lookup.find(url).location
+
+    pytest.importorskip("psycopg")
+    url = "postgresql://app:horse@db/shop"
+    assert location(url) == location("postgresql+psycopg://app:other@db/shop?sslmode=require&max_connections=2")
+    others = [f"{url}?{query}" for query in ("port=5433", "options=-csearch_path%3Da", "namespace=a")]
+    assert len({*map(location, [url, url.replace("app", "other"), *others])}) == 5
 
 
 def test_node_that_is_named_like_a_store_is_no_url() -> None:

@@ -99,6 +99,16 @@ def test_account_that_may_not_create_tables_is_shown_sql_that_works(server: Post
         assert held(coordinator, timeout=2).release()
 
 
+def test_connection_limit_is_not_an_outage_to_run_in(server: Postgres, url: str) -> None:
+    server.ask("CREATE ROLE limited LOGIN IN ROLE shop")
+    with tenure.connect(url.replace("shop@", "limited@"), timeout=0.5, wait=False) as coordinator:
+        server.ask("ALTER ROLE limited CONNECTION LIMIT 0")
+        with pytest.raises(tenure.Unavailable, match="too many connections"):
+            tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
+        server.ask("ALTER ROLE limited CONNECTION LIMIT 1")
+        assert held(coordinator, timeout=10).release()
+
+
 def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres, url: str) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE ROLE anon; CREATE ROLE authenticated")

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tenure import Unavailable
 from tenure.stores.providers.postgresql import settings
 from tenure.stores.store import FIRST_EPOCH, EpochInfo, Store
-from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres, opened, put
+from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres, document, opened, put
 from tests.stores.support_servers import running
 from tests.support import eventually
 
@@ -135,6 +136,22 @@ def test_restored_dump_is_other_data(server: DurablePostgres, url: str, preparat
     assert_other_data(before, after, since)
     assert after.last_write is not None
     assert after.last_write < since
+
+
+def test_nothing_is_written_until_a_restore_has_created_the_indexes(server: DurablePostgres, url: str) -> None:
+    server.tool("pg_dump", "--format=custom", "--no-sync", "--file=dump", url)
+    restore = ("pg_restore", "--dbname", as_superuser(url), "dump")
+    with opened(url) as store:
+        server.run(url, "ALTER TABLE tenure_documents DROP CONSTRAINT tenure_documents_pkey")
+        with pytest.raises(Unavailable):
+            store.swap("n/a", None, document(), TIMEOUT_S)
+        server.run(as_superuser(url), "DROP OWNED BY " + url.partition("//")[2].partition("@")[0])
+        for section in ("pre-data", "data"):
+            server.tool(*restore, f"--section={section}")
+            with pytest.raises(Unavailable, match="restore is in progress"):
+                store.swap("n/a", None, document(), TIMEOUT_S)
+        server.tool(*restore, "--section=post-data")
+        put(store, "n/a")
 
 
 @pytest.mark.parametrize("crash", ["crash_one_backend", pytest.param("restart", marks=pytest.mark.long)])

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from tenure.core.errors import CoordinationError, Unavailable
+
+# How PostgreSQL, PgBouncer, Redis and MySQL refuse one more client. They keep serving the others, so that is not an outage.
+_TURNED_AWAY: Final = re.compile(
+    "too many (connections|clients)|remaining connection slots|not permitted to log in|no more connections allowed"
+    "|max number of clients|max_user_connections",
+    re.IGNORECASE,
+)
 
 C = TypeVar("C")
 
@@ -68,7 +76,9 @@ class Connections(Generic[C]):
         except CoordinationError:
             raise
         except Exception as error:
-            raise Unavailable(str(error) or type(error).__name__) from None
+            failure = Unavailable(str(error) or type(error).__name__)
+            failure.answered = _TURNED_AWAY.search(failure.detail) is not None
+            raise failure from None
 
     def _drop(self, *lent: C, keep: int = 0) -> None:
         with self._lock:

@@ -41,6 +41,8 @@ RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 RENEWAL_PATIENCE: Final = 0.1
 # A grant that took longer than this part of the time between two renewals is renewed immediately.
 LATE_GRANT: Final = 0.25
+# A name is crowded if renewals keep its document busy for more than this part of the time.
+CROWDED: Final = 0.3
 _OBSTACLES: Final = {
     "queue": "its first waiter has not answered yet",
     "fenced": "a transaction that its last holder fenced is still open",
@@ -91,6 +93,7 @@ class Holding:
         self.unreleased = 0
         self._warned_of: str | None = None
         self._looking = False
+        self._crowded: set[str] = set()
         loop.changed = self._changed
 
     def spawn(self, about: str, rule: Callable[[Task[Any]], Rule[Any]], until: float = 0.0) -> Task[Any]:
@@ -184,9 +187,9 @@ class Holding:
     def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
         loop, epoch = self.loop, self.rules.grace.root.epoch
-        hint = (
-            "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
-        )
+        hint = "the store may have lost leases that are still held"
+        if self.rules.grace.root.cause is None:
+            hint = "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
         if self._warned_of != epoch:
             self._warned_of = epoch
             logger.warning("store.grace store=%s grants_in_s=%.1f hint=%s", loop.target.shown, grace_s, hint)
@@ -222,6 +225,9 @@ class Holding:
         ):
             # The timer of the first renewal starts only now, but the lease began before the grant was sent.
             self._renew_soon(lease)
+        if hold.renewals_per_s * self.loop.sender.round_trip_s > CROWDED and hold.name not in self._crowded:
+            self._crowded.add(hold.name)
+            logger.warning("store.crowded name=%s hint=use a longer lease_time, or several names", hold.name)
         if not self._looking:
             self._looking = True
             self.loop.call_later(LISTEN_AFTER_S, self._look)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import logging
 import threading
@@ -39,8 +40,8 @@ CONNECTIONS_TO_LISTEN: Final = 3
 NO_ANSWER: Final = "no answer in time"
 
 
-class _AccountRefused(Unavailable):
-    """The store refuses an account that it accepted before. Calls are retried, but others may well reach the store meanwhile."""
+class _TurnedAway(Unavailable):
+    """The store refuses this process for now. That is logged like an outage, but others may well reach the store meanwhile."""
 
     answered = True
 
@@ -137,7 +138,7 @@ class StoreLoop(CallLoop):
         for job, answer in zip(jobs, answers, strict=True):
             request = job.request
             if isinstance(answer, CoordinationError):
-                if isinstance(answer, _AccountRefused) or not answer.answered:
+                if isinstance(answer, _TurnedAway) or not answer.answered:
                     outage = answer
                 if isinstance(request, EndTransactions) and answer.answered:
                     logger.warning("store.transaction_not_ended key=%s error=%s", request.key, answer)
@@ -212,7 +213,10 @@ class StoreLoop(CallLoop):
                 answers = [self._ask(requests[0], self._left_s(until))]
             self._accepted = True
         except Exception as error:
-            answers = [error] * len(jobs)
+            explained = self._explained(error)
+            if explained.answered and not isinstance(requests[0], EndTransactions):
+                explained = _TurnedAway(explained.detail, explained.hint)
+            return [copy.copy(explained) for _ in jobs]
         return [self._explained(each) if isinstance(each, Exception) else each for each in answers]
 
     def _ask(self, request: StoreRequest, timeout_s: float) -> object:
@@ -238,11 +242,11 @@ class StoreLoop(CallLoop):
             return setup.join(map(self.target.redact, text.split(setup) if setup else [text]))
 
         if isinstance(error, (UsageError, AuthenticationError)) and self._accepted:
-            return _AccountRefused(redact(error.detail), redact(error.hint))
+            return _TurnedAway(redact(error.detail), redact(error.hint))
         if isinstance(error, (UsageError, AuthenticationError, ProtocolError)):
             return type(error)(f"{self.target.shown}: {redact(error.detail)}", redact(error.hint))
         if isinstance(error, Unavailable) and error.answered:
-            return refused(redact(error.detail), redact(error.hint))
+            return refused(" ".join(redact(error.detail).split()), redact(error.hint))
         text = " ".join(redact(str(error) or type(error).__name__).split())
         return Unavailable(text) if isinstance(error, Unavailable) else Indeterminate(text)
 

@@ -63,6 +63,7 @@ class Sender:
 
     Attributes:
         limit: how many calls may be in progress.
+        round_trip_s: how long a call usually takes.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Sender:
         # The first job of each call in progress.
         self._flights: set[Job] = set()
         self._busy_since = 0.0
-        self._answered_at = self._round_trip_s = 0.0
+        self._answered_at = self.round_trip_s = 0.0
         self._held = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
@@ -98,7 +99,7 @@ class Sender:
         if not isinstance(answers[0], Exception):
             self._answered_at = now
             # This follows a faster answer quickly and a slower one slowly, so that one slow call does not count as distance.
-            self._round_trip_s = min(now - jobs[0].sent_at, self._round_trip_s * 1.5 + 0.005)
+            self.round_trip_s = min(now - jobs[0].sent_at, self.round_trip_s * 1.5 + 0.005)
         self._held = True
         try:
             for job, answer in zip(jobs, answers, strict=True):
@@ -128,7 +129,7 @@ class Sender:
             return False
         if not owner.urgent and sum(not job.owner.urgent for job in flights) >= self.limit - 1:
             return False
-        busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self._round_trip_s)
+        busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self.round_trip_s)
         if not owner.urgent and len(flights) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
             return False
         at = self._busy_since + (min(busy_s, owner.patience_s) if owner.urgent else busy_s)

@@ -114,9 +114,8 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         text, _, remedy = warning.partition(". ")
         yield Finding("warning", text, remedy)
     if grants_in_s:
-        yield Finding(
-            "warning", f"nothing is granted for another {grants_in_s:.0f} s", "wait; if the store is new: tenure init"
-        )
+        remedy = "wait" if root.cause else "wait, or run tenure init if the store is new"
+        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", remedy)
     if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
         yield Finding(
             "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"

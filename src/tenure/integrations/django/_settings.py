@@ -37,8 +37,10 @@ def in_tests() -> bool:
 def project_settings() -> dict[str, Any]:
     """Raises UsageError for a bad setting."""
     found = checked(getattr(settings, "TENURE", {}))
-    if target_of(found) == "database":
-        found["CONNECT"] = url_of(connections[DEFAULT_DB_ALIAS])
+    target, _, parameters = str(target_of(found)).partition("?")
+    if target == "database":
+        url = url_of(connections[DEFAULT_DB_ALIAS])
+        found["CONNECT"] = f"{url}{'&' if '?' in url else '?'}{parameters}" if parameters and url != "local" else url
     return found
 
 

@@ -100,6 +100,10 @@ class GrantRules:
             return Refusal("again")
         end = done.began + request.spec.lease_ms / 1000
         hold = Hold(request.name, entry, clock(), end, rules.deadline(done, end), done.epoch)
+        if len(done.body.holders) > 1:
+            hold.renewals_per_s = sum(
+                {each.node: 1 / each.renew_every for each in done.body.holders if each.renew_every}.values()
+            )
         if request.spec.wait_ms:
             earlier = map(Event.parse, reversed(done.body.events))
             hold.previous = next(

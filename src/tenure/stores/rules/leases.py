@@ -57,6 +57,7 @@ class Hold:
         epoch: of the last confirmed renewal.
         writes: by record, the number of writes whose outcome is not known.
         written: the records that were written since the holder last edited its entry.
+        renewals_per_s: how often the processes that held the name at the grant rewrite its document.
         previous: the event that ended the slot's last lease.
         released: a release has begun, so no renewal and no write follows.
         gone: a record write has found that the store no longer lists the lease.
@@ -70,6 +71,7 @@ class Hold:
     epoch: str
     writes: Counter[str] = field(default_factory=Counter)
     written: dict[str, LastWrite] = field(default_factory=dict)
+    renewals_per_s: float = 0.0
     previous: Event | None = None
     released: bool = False
     gone: bool = False

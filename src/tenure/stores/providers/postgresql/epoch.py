@@ -60,6 +60,11 @@ DECLARE
     recovered timestamptz[];
 BEGIN
     LOCK tenure_documents IN ROW EXCLUSIVE MODE;
+    -- pg_restore creates the indexes last. Without them, a write is not a compare-and-swap.
+    IF (SELECT count(*) FROM pg_constraint WHERE conrelid = 'tenure_documents'::regclass AND contype IN ('p', 'u')) < 2 THEN
+        RAISE 'tenure_documents lacks its primary key or unique constraint, so a restore is in progress or has failed'
+            USING ERRCODE = 'object_not_in_prerequisite_state';
+    END IF;
     LOCK tenure_epoch IN EXCLUSIVE MODE;
     {_optional("this_system", "SELECT system_identifier FROM pg_control_system()")}
     {_optional("this_timeline", _TIMELINE)}

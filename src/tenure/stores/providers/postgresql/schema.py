@@ -131,7 +131,8 @@ BEGIN
                     DELETE FROM tenure_documents WHERE namespace = space AND key = field[1] AND version = field[2];
                 ELSIF field[2] = '' THEN
                     INSERT INTO tenure_documents (namespace, key, version, token, value)
-                    VALUES (space, field[1], field[3], field[4]::bigint, field[7]) ON CONFLICT DO NOTHING;
+                    VALUES (space, field[1], field[3], field[4]::bigint, field[7])
+                    ON CONFLICT (namespace, key) DO NOTHING;
                 ELSE
                     UPDATE tenure_documents SET version = field[3], token = field[4]::bigint, value = field[7],
                         written = DEFAULT, takeovers = takeovers + (field[5] <> '')::integer
@@ -153,6 +154,8 @@ BEGIN
             EXCEPTION
                 WHEN SQLSTATE 'TN002' THEN
                     outcome := 'blocked';
+                WHEN unique_violation THEN
+                    outcome := 'found';
                 WHEN lock_not_available OR deadlock_detected THEN
                     outcome := 'locked';
                     -- A batch waits only once, however many of its rows are locked.

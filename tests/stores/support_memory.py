@@ -1,0 +1,75 @@
+"""Fixtures and helpers for tests on the memory store."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.stores import FIRST_EPOCH, Seen, lookup
+from tenure.stores.backend import StoreBackend
+from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.rules.requests import Rule
+from tenure.stores.runner import StoreLoop
+
+_urls = (f"memory://backend-{number}" for number in itertools.count())
+real_swap = MemoryStore.swap
+
+
+@pytest.fixture
+def url() -> str:
+    return next(_urls)
+
+
+@pytest.fixture
+def coordinator(url: str) -> Iterator[tenure.Coordinator]:
+    opened = tenure.connect(url, timeout=3)
+    yield opened
+    opened.close(limit=0)
+
+
+@pytest.fixture
+def forget(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Gives the store an epoch, and lets it wake no holder. The function empties the store, and starts the next epoch."""
+    epochs, read = [FIRST_EPOCH], MemoryStore.read
+    monkeypatch.setattr(MemoryStore, "read", lambda *asked: read(*asked)._replace(epoch=epochs[-1]))
+
+    def forget() -> None:
+        table = MemoryStore(url, lookup.NAMESPACE)._table
+        with table.lock:
+            table.documents.clear()
+            epochs.append(str(len(epochs)))
+
+    monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
+    return forget
+
+
+def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
+    lease = coordinator.acquire(name, **options)
+    assert lease is not None
+    return lease
+
+
+def run(coordinator: tenure.Coordinator, rule: Callable[[StoreBackend], Rule[Any]]) -> Any:
+    backend = coordinator._backend
+    assert isinstance(backend, StoreBackend)
+    return backend.run(backend.task("test", lambda _: rule(backend), 5.0))
+
+
+def lose_next_answer(
+    monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None
+) -> None:
+    """The next swap of such a key happens, and then its connection breaks."""
+
+    def swap(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+        answer = real_swap(store, key, *rest)
+        if answer[0] and key.startswith(prefix):
+            monkeypatch.setattr(MemoryStore, "swap", real_swap)
+            meanwhile()
+            raise ConnectionResetError
+        return answer
+
+    monkeypatch.setattr(MemoryStore, "swap", swap)

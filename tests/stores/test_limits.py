@@ -1,0 +1,172 @@
+"""Stores under load: bursts, full documents, stalls and sweeping."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime import logs
+from tenure.stores import Seen, lookup
+from tenure.stores.backend import StoreBackend
+from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.rules import sweep
+from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp
+from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.names import NOTES_MAX_BYTES
+from tenure.stores.sender import Sender
+from tests.stores.support_memory import coordinator as coordinator
+from tests.stores.support_memory import held, lose_next_answer, real_swap, run
+from tests.stores.support_memory import url as url
+from tests.support import eventually
+
+
+def test_notes_of_unanswered_writes_do_not_pile_up(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unanswered(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+        if key.startswith("r/"):
+            raise ConnectionResetError
+        return real_swap(store, key, *rest)
+
+    lease = held(coordinator, lease_time=600)
+    with monkeypatch.context() as outage:
+        outage.setattr(MemoryStore, "swap", unanswered)
+        with pytest.raises(tenure.Indeterminate):
+            coordinator.records.put("key", b"", lease=lease, timeout=0.3)
+
+    def noted() -> Any:
+        lease.extend()
+        return run(coordinator, lambda backend: backend.documents.get(NameBody, "n/job")).holders[0].writes
+
+    eventually(lambda: not noted(), 10.0, "the holder has settled its own write")
+
+
+def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: tenure.Coordinator) -> None:
+    def fill(draft: Draft[NameBody]) -> None:
+        over = Stamp("over", 0.0, 0.0, 0.0)
+        draft.body.holders = tuple(Holder(str(n), n + 1, n, "dead", 99, 1.0, 0.0, over, "x" * 4000) for n in range(42))
+
+    run(coordinator, lambda backend: backend._rules.names.change("job", fill))
+    assert coordinator.acquire("job") is not None
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
+    def slow(*asked: Any) -> tuple[bool, Seen]:
+        threading.Event().wait(0.02)  # the way to a distant server
+        return real_swap(*asked)
+
+    async def burst() -> None:
+        async with await tenure.aio.connect(url, timeout=30) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=1, auto_extend=True)
+            assert lease is not None
+            monkeypatch.setattr(MemoryStore, "swap", slow)
+            under, calls = (lease, 70) if fenced else (None, 280)
+            await asyncio.gather(
+                *(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls))
+            )
+            assert await lease.release()
+            assert not lease.lost.is_set()
+
+    asyncio.run(burst())
+
+
+def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    held(coordinator).release()
+    monkeypatch.setattr("tenure.stores.rules.grants.GROWTH_MAX_BYTES", 0)
+    with pytest.raises(tenure.Unavailable, match="fill its document"):
+        tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
+
+
+def test_sweep_deletes_only_what_is_over(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free, dead = held(coordinator, "free"), held(coordinator, "dead", lease_time=0.1)
+    held(coordinator, "held")
+    free.release()
+    for key in ("kept", "deleted"):
+        coordinator.records.put(key, b"")
+    coordinator.records.delete("deleted")
+    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has run out")
+    store = lookup.find(url).store()
+    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
+    assert len(store.scan("", None, 1.0)[0]) == 6
+    monkeypatch.setattr(sweep, "IDLE_S", -1.0)
+    run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
+    assert sorted(store.scan("", None, 1.0)[0]) == ["n/held", "r/kept", "swept"]
+    assert held(coordinator, "free").token > free.token
+
+
+def test_sweep_continues_after_an_error(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held(coordinator).release()
+    coordinator.records.put("deleted", b"")
+    coordinator.records.delete("deleted")
+    monkeypatch.setattr(sweep, "_idle", lambda _, body: not body.at or type(body) is not Body)
+    lose_next_answer(monkeypatch, "n/")
+    assert isinstance(coordinator._backend, StoreBackend)
+    one_pass = sweep.Sweep(coordinator._backend._rules)
+    run(coordinator, lambda _: one_pass.run())
+    assert list(lookup.find(url).store().scan("", None, 1.0)[0]) == ["swept"]
+
+
+def test_combined_grants_leave_the_room_that_renewals_need(coordinator: tenure.Coordinator, url: str) -> None:
+    async def crowd() -> list[Any]:
+        options: dict[str, Any] = {"max_leaders": 100, "metadata": {"text": "x" * 4000}}
+        return await asyncio.gather(
+            *(coordinator.aio.acquire("job", **options) for _ in range(60)), return_exceptions=True
+        )
+
+    assert 30 < sum(not isinstance(each, tenure.Unavailable) for each in asyncio.run(crowd())) < 60
+    assert len(lookup.find(url).store().read("n/job", 1.0).value or b"") < NOTES_MAX_BYTES
+
+
+def test_stalled_store_gets_only_one_more_connection(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[int] = []
+    resume, read = threading.Event(), MemoryStore.read
+
+    def stall(*asked: Any) -> Seen:
+        calls.append(1)
+        resume.wait()
+        return read(*asked)
+
+    with tenure.connect(url, timeout=30) as coordinator, ThreadPoolExecutor(8) as threads:
+        coordinator.records.get("key")
+        monkeypatch.setattr(MemoryStore, "read", stall)
+        reading = [threads.submit(coordinator.records.get, "key") for _ in range(8)]
+        try:
+            eventually(lambda: len(calls) > 1, 10.0, "a second connection is tried")
+            with pytest.raises(tenure.Unavailable):
+                coordinator.records.get("key", timeout=0.3)
+            assert len(calls) == 2
+        finally:
+            resume.set()
+        assert [each.result() for each in reading] == [None] * 8
+
+
+@pytest.mark.parametrize(("processes", "warns"), [(10, False), (90, True)])
+def test_group_with_too_many_renewals_is_logged(
+    coordinator: tenure.Coordinator,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    processes: int,
+    warns: bool,
+) -> None:
+    def fill(draft: Draft[NameBody]) -> None:
+        stamp = Stamp("live", 60.0, time.time() + 60, time.time() + 60)
+        draft.body.holders = tuple(
+            Holder(str(n), n + 1, n, f"node-{n}", 100, 10.0, 0.0, stamp, renew_every=3.3) for n in range(processes)
+        )
+
+    monkeypatch.setattr(Sender, "round_trip_s", property(lambda _: 0.02, lambda *_: None), raising=False)
+    run(coordinator, lambda backend: backend._rules.names.change("job", fill))
+    held(coordinator, max_leaders=100)
+    logs.flush()
+    assert ("store.crowded" in caplog.text) == warns
