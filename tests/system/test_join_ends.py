@@ -26,6 +26,9 @@ def test_only_the_program_that_takes_the_majority_with_it_warns(caplog: pytest.L
             lambda: caplog.text.count(f"peer.disconnected peer={nodes[0]}") >= 2, 10.0, "the others have noticed"
         )
         second.close()
-        eventually(lambda: f"peer.disconnected peer={nodes[1]}" in caplog.text, 10.0, "the last one has noticed")
+        # The first node has logged this line too, when it stopped.
+        eventually(
+            lambda: caplog.text.count(f"peer.disconnected peer={nodes[1]}") >= 2, 10.0, "the last one has noticed"
+        )
     (warning,) = (message for message in caplog.messages if message.startswith("node.takes_majority"))
     assert f"node={nodes[1]} left=1 members=3" in warning

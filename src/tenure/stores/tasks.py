@@ -43,7 +43,7 @@ class Line:
     """The tasks that wait for something, in order. The first ``width`` of them have it.
 
     Attributes:
-        moved_at: when the first task last changed.
+        moved_at: when the first task last changed, or got an answer.
     """
 
     __slots__ = ("key", "moved_at", "tasks", "width")
@@ -168,6 +168,8 @@ class Task(Awaited, Generic[T]):
             self._failed(answer)
             return
         self._retry_s = RETRY_MIN_S
+        if self._turn is not None:
+            self._turn.moved_at = self._loop.clock()
         if isinstance(self._request, Together):
             self._answers[job] = answer
             if len(self._answers) < len(self._jobs):
@@ -288,11 +290,11 @@ class Task(Awaited, Generic[T]):
     def _in_doubt(self) -> bool:
         """Whether something that this task asked for may have been written without its knowledge."""
         passenger = self._passenger()
-        return self.unsure or self._swapping() or (passenger is not None and passenger.in_doubt)
+        return self.unsure or self._swapping() or (passenger is not None and passenger.unanswered > 0)
 
     def _clear(self) -> None:
         if (passenger := self._passenger()) is not None:
-            self.unsure |= passenger.in_doubt
+            self.unsure |= passenger.unanswered > 0
             passenger.on_done = None
         self._request = None
         for job in self._jobs:
@@ -349,7 +351,7 @@ class Task(Awaited, Generic[T]):
         assert line is not None
         if self._check_passenger(self._passenger()):
             return
-        wait_s = min(line.moved_at + self.patience_s, self.until) - now
+        wait_s = min(line.moved_at + max(self.patience_s, 2 * self._loop.sender.round_trip_s), self.until) - now
         if wait_s > 0 and not line.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
         elif now >= self.until:

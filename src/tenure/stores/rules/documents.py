@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -180,7 +181,9 @@ class Documents:
         """A period that starts now."""
         now = self.clock()
         by_store = now + self._most + (now - self._read_at) * CLOCK_DRIFT + seconds
-        return Stamp(self.new_id(), round(seconds, 4), round(by_store, 3), round(self.wall() + seconds, 3))
+        return Stamp(
+            self.new_id(), round(seconds, 4), math.ceil(by_store * 1000 + 0.01) / 1000, round(self.wall() + seconds, 3)
+        )
 
     def left(self, stamp: Stamp) -> float:
         """Seconds until a stamp that the store has shown is certainly over.
@@ -291,14 +294,18 @@ class Documents:
             if not waiting:
                 del self._waiting[key]
         if not mine.done:
-            # This includes the edits of an earlier carrier, which has failed or hangs.
-            edits = [mine, *(each for each in waiting if not each.done)]
-            for each in edits:
-                each.carrier = mine
-            yield from self._carry(kind, key, edits)
+            mine.carrier = mine
+            yield from self._carry(kind, key, [mine, *self._board(key, mine)])
         if mine.error is not None:
             raise mine.error
         return mine.result
+
+    def _board(self, key: str, carrier: _Edit) -> list[_Edit]:
+        """Take over the waiting edits, including those of an earlier carrier, which has failed or hangs."""
+        edits = [each for each in self._waiting.get(key, ()) if not each.done and each.carrier is not carrier]
+        for each in edits:
+            each.carrier = carrier
+        return edits
 
     def _carry(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
         """Finish the first edit, and the others for as long as they belong to it."""
@@ -324,14 +331,12 @@ class Documents:
                         raise
                     del edits[1:]
                     continue
-                writers = [
-                    each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes and not each.in_doubt
-                ]
+                writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
                 for each in writers:
-                    each.in_doubt = True
+                    each.unanswered += 1
                 done, seen = yield from self.swap(swap)
                 for each in writers:
-                    each.in_doubt = False
+                    each.unanswered -= 1
                 if not done:
                     race.lost(began, self.clock())
             elif not (done := fresh):
@@ -344,7 +349,11 @@ class Documents:
             if done:
                 entry: tuple[Seen, Body] = (seen, draft.body)
                 _remember(self._cache, key, entry)
-            seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, True
+            # A renewal must not have to wait until this race is over. But the answer is older than the edits that join now.
+            late = self._board(key, mine) if draft.force and not done and not mine.done else []
+            edits += late
+            race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
+            seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
 
     # Contention: see ``contention.py``.
 

@@ -39,11 +39,12 @@ class Passenger:
 
     Attributes:
         done: the work is finished, so the task no longer needs the turn.
-        in_doubt: a swap that contains the work is in flight, or got no answer.
+        unanswered: how many swaps that contain the work are in flight, or got no answer.
         on_done: set by the waiting task.
     """
 
-    done = in_doubt = False
+    done = False
+    unanswered = 0
     on_done: Callable[[], object] | None = None
 
 
