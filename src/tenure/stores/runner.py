@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 
 RETRY_MAX_S: Final = 1.0
 CLOSE_S: Final = 0.05
+BEAT_S: Final = 0.02
 # A call that fails this close to its caller's deadline says nothing about the store, unless it had been in flight for long.
 CUT_SHORT_S: Final = 0.005
 HUNG_S: Final = 1.0
@@ -87,6 +88,7 @@ class StoreLoop(CallLoop):
         self._listener: threading.Thread | None = None
         self._error = ""
         self._failures = 0
+        self._beat_due = False
 
     @property
     def live(self) -> int:
@@ -97,6 +99,16 @@ class StoreLoop(CallLoop):
 
     def error(self) -> str:
         return self._error
+
+    def ensure_beat(self) -> None:
+        """Wait a moment before new leases get their timers, because most are released before then. Call this on the I/O thread."""
+        if not self._beat_due:
+            self._beat_due = True
+            self.call_later(BEAT_S, self._beat)
+
+    def _beat(self) -> None:
+        self._beat_due = False
+        self.catch_up()
 
     def serving_since(self, moment: float) -> bool:
         """Whether the store has answered since then, and no call has failed."""
