@@ -230,6 +230,14 @@ def test_only_processes_of_the_same_user_are_believed(tenure_group: NodeGroup, u
             taken.release()
 
 
+def test_end_of_a_process_is_seen_where_python_lacks_pidfd_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert not processes._has_ended(child.pid)
+    with pytest.raises(ProcessLookupError):
+        processes.open_process(child.pid)
+
+
 def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "_DYING_S", 0.01)
     monkeypatch.setattr(processes, "own_mark", lambda: 1)

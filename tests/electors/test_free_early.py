@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,20 @@ import tenure
 from tests.support import eventually
 
 pytestmark = pytest.mark.shows("J5")
+
+
+@pytest.fixture(autouse=True, params=["local", "store"])
+def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test on a store, too."""
+
+    def connect() -> tenure.Coordinator:
+        return tenure.connect(f"sqlite:///{tmp_path}/tenure.db")
+
+    if request.param == "store":
+        if request.node.callspec.params.get("form") == "resumed":
+            pytest.skip("stores have no hand-over of leases")
+        monkeypatch.setattr(tenure, "local", connect)
+        monkeypatch.setattr(tenure.aio, "local", lambda: connect().aio)
 
 
 def test_interrupted_work_keeps_its_name_until_the_lease_is_over() -> None:
