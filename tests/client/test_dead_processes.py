@@ -238,6 +238,14 @@ def test_end_of_a_process_is_seen_where_python_lacks_pidfd_open(monkeypatch: pyt
         processes.open_process(child.pid)
 
 
+def test_sibling_that_started_just_before_a_process_is_not_its_work() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as sibling:
+        origin = processes.origin_of(sibling.pid)
+        assert origin._replace(process=sibling.pid + 1).came_after(sibling.pid, origin.started)
+        assert not origin._replace(process=sibling.pid - 1).came_after(sibling.pid, origin.started)
+        assert not origin._replace(process=sibling.pid + 30_000).came_after(sibling.pid, origin.started)
+
+
 def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "_DYING_S", 0.01)
     monkeypatch.setattr(processes, "own_mark", lambda: 1)

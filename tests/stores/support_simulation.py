@@ -270,7 +270,10 @@ class World:
             wrong += check_records(call for call in calls.values() if call.names[0].startswith("one/"))
             for at, name, token in self.landed:
                 if at > self.ended.get(token, at) and any(
-                    each == name and told < at and self.listed[successor] >= self.ended[token] and successor != token
+                    each == name
+                    and told < at
+                    and self.listed.get(successor, 0) >= self.ended[token]
+                    and successor != token
                     for successor, (each, told) in self.told.items()
                 ):
                     wrong.append(f"a write under token {token} landed at {at:.4f}, after its successor had begun")

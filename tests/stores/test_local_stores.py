@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import sqlite3
 from pathlib import Path
 
 import pytest
 
+import tenure
 from tenure.testing import StoreContract
 from tests.stores.support_kills import one_holder_at_a_time
 
@@ -25,3 +28,14 @@ class TestSqlite(StoreContract):
 @pytest.mark.long
 def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
     one_holder_at_a_time(f"sqlite:///{tmp_path}/leases.db", tmp_path, None)
+
+
+def test_file_that_the_application_uses_too_gets_a_warning(tmp_path: Path) -> None:
+    def warnings() -> tuple[str, ...]:
+        with tenure.connect(f"sqlite:///{tmp_path}/shop.db") as coordinator:
+            return coordinator.promises.warnings
+
+    assert warnings() == ()
+    with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        connection.execute("CREATE TABLE orders (id integer)")
+    assert "separate file" in warnings()[0]

@@ -109,6 +109,28 @@ def test_connection_limit_is_not_an_outage_to_run_in(server: Postgres, url: str)
         assert held(coordinator, timeout=10).release()
 
 
+def test_new_tables_that_a_publication_covers_are_logged(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with psycopg.connect(url, autocommit=True) as administrator:
+        administrator.execute("CREATE PUBLICATION everything FOR ALL TABLES")
+    tenure.connect(url).close()
+    assert "store.published publication=everything" in caplog.text
+
+
+def test_process_resumes_when_dropped_tables_have_been_created_again(url: str) -> None:
+    with tenure.connect(f"{url}?grace=0") as coordinator, psycopg.connect(url, autocommit=True) as administrator:
+        held(coordinator).release()
+        administrator.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        with pytest.raises(tenure.Unavailable, match="run tenure init"):
+            coordinator.acquire("job", timeout=1)
+        connect.prepare(lookup.find(f"{url}?grace=0"), 10.0)
+        assert held(coordinator).release()
+
+
+@pytest.mark.parametrize("query", ["host=127.0.0.1%3A{0}&host=127.0.0.1%3A1", "host=127.0.0.1&host=127.0.0.2&port={0}"])
+def test_several_hosts_as_sqlalchemy_writes_them(server: Postgres, query: str) -> None:
+    tenure.connect(f"postgresql+asyncpg://shop@/postgres?{query.format(server.port)}").close()
+
+
 def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres, url: str) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE ROLE anon; CREATE ROLE authenticated")

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import tenure
 from tenure.errors import Unavailable
 from tenure.stores import Store
 from tests.stores.support_providers import frozen
@@ -142,20 +143,35 @@ def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
         assert holds(target, "n/0")
 
 
+def _replicate(replica: Redis, primary: Redis) -> None:
+    replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
+    eventually(
+        lambda: (
+            info(replica, "replication").get("master_link_status") == "up"
+            and "slave" in primary.ask("CLUSTER", "NODES")
+        ),
+        PATIENCE_S,
+        "the replica follows",
+    )
+
+
 @pytest.mark.long
 def test_cluster_failover_is_followed_and_starts_an_epoch() -> None:
     with cluster() as (replica, primary), opened(primary.url) as store:
         before = put(store, "n/a")
-        replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
-        eventually(
-            lambda: (
-                info(replica, "replication").get("master_link_status") == "up"
-                and "slave" in primary.ask("CLUSTER", "NODES")
-            ),
-            PATIENCE_S,
-            "the replica follows",
-        )
+        _replicate(replica, primary)
         replica.ask("CLUSTER", "FAILOVER")
         eventually(lambda: info(primary, "replication")["role"] == "slave", PATIENCE_S, "the nodes have swapped roles")
         after = store.read("n/a", TIMEOUT_S)
         assert (after.version, after.epoch != before.epoch) == (before.version, True)
+
+
+@pytest.mark.long
+def test_cluster_is_found_again_after_the_only_host_of_the_url_has_died() -> None:
+    with cluster() as (replica, primary):
+        _replicate(replica, primary)
+        with tenure.connect(f"{primary.url}?grace=0", timeout=PATIENCE_S) as coordinator:
+            coordinator.records.get("key")
+            primary.stop()
+            replica.ask("CLUSTER", "FAILOVER", "TAKEOVER")
+            coordinator.records.put("key", b"")

@@ -103,7 +103,7 @@ BREAKS_OF_SAFETY: dict[str, Break] = {
     "a live holder's transaction is aborted": ("store's clock", Names, "drop", _drop_and_abort_transactions),
 }
 BREAKS_OF_LIVENESS: dict[str, Break] = {
-    "nobody gives way to a distant caller": ("busy holder", Documents, "take_turns", _never),
+    "nobody gives way to a distant caller": ("busy holder", Documents, "give_way", _never),
     "a frozen transaction is never aborted": ("store's clock", GrantRules, "_end_transactions", _wait_for_transactions),
     "a dead waiter keeps its turn": ("store's clock", waiters, "TURN_S", 1e6),
 }

@@ -59,6 +59,8 @@ class Line:
 
 
 def _keeps_turn(request: Request, key: str) -> bool:
+    if isinstance(request, Together):
+        return request.requests[0].key == key
     if isinstance(request, (Swap, Read, Turn)):
         return request.key in (key, PRIORITY + key)
     return request.keeps_turn if isinstance(request, Pause) else isinstance(request, DescribeEpoch)

@@ -46,6 +46,7 @@ _LOOK_GROWTH: Final = 1.25
 # Each neighbour costs two descriptors. Together they get a quarter of what this process may open.
 _DESCRIPTORS_PER_NEIGHBOUR: Final = 8
 _LOOKS_MAX: Final = 1000
+_IDS_PER_TICK: Final = 1000
 _SYS_PIDFD_OPEN: Final = 434
 
 _mark_of_process: dict[int, int] = {}
@@ -114,6 +115,14 @@ class Origin(NamedTuple):
 
     started: int
     ancestors: frozenset[int]
+    process: int
+
+    def came_after(self, process: int, started: int) -> bool:
+        """Whether another process is older, such as the helper that ``multiprocessing`` starts just before a worker.
+
+        Within one tick, process ids give the order, unless they have wrapped around.
+        """
+        return started < self.started or (started == self.started and 0 < self.process - process < _IDS_PER_TICK)
 
 
 def origin_of(process: int) -> Origin:
@@ -123,7 +132,7 @@ def origin_of(process: int) -> Origin:
     while parent not in ancestors:
         ancestors.add(parent)
         parent, _ = _parent_and_start(parent)
-    return Origin(started, frozenset(ancestors - {0}))
+    return Origin(started, frozenset(ancestors - {0}), process)
 
 
 def _parent_and_start(process: int) -> tuple[int, int]:
@@ -151,7 +160,7 @@ def left_running(mark: int, origin: Origin) -> int | None:
         for process in sorted(unknown):
             try:
                 parent, started = _parent_and_start(process)
-                young = started >= origin.started
+                young = not origin.came_after(process, started)
                 if (
                     young
                     and _may_descend(process, mark, adopted=parent in origin.ancestors)

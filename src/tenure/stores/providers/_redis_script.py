@@ -109,6 +109,7 @@ elseif operation == 'describe' then
     reply[2] = began
 elseif operation == 'settings' then
     reply[2] = replication .. redis.call('INFO', 'memory') .. redis.call('INFO', 'persistence')
+        .. redis.call('INFO', 'cluster')
 end
 return table.concat(reply, '\0')
 """

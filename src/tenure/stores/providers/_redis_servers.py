@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -92,6 +92,7 @@ class Servers:
             (each.hostname or "localhost", each.port or (SENTINEL_PORT if variant else PORT))
             for each in (urlsplit(f"//{host}") for host in hosts.split(","))
         ]
+        self._given = tuple(self._seeds)
         given = redis.connection.parse_url(f"{scheme}://{credentials}{at}host/{database}?{parts.query}")  # type: ignore[no-untyped-call]
         given = {name: value for name, value in given.items() if name not in _IGNORED}
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
@@ -119,6 +120,11 @@ class Servers:
             raise
         self.primary = address
         return connection
+
+    def remember(self, nodes: Iterable[Address]) -> None:
+        """Also try these nodes of the Cluster from now on. They replace those that were remembered before."""
+        wanted = [*self._given, *nodes]
+        self._seeds = list(dict.fromkeys([*(each for each in self._seeds if each in wanted), *wanted]))
 
     def look_elsewhere(self) -> None:
         """Forget the primary, because it has turned out to be a replica."""

@@ -35,6 +35,7 @@ _COMMANDS: Final = "+eval +evalsha +info +time +zrangebylex +zadd +zrem +del +pu
 _WITHHELD: Final = re.compile(
     "unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I
 )
+_REPLICA: Final = re.compile(r"ip=([^,]*),port=(\d+)")
 _UNCONFIRMED: Final = "UNCONFIRMED "
 _ANY_TOPOLOGY: Final = b"*"
 # A Cluster node sends these errors instead of running a command.
@@ -94,6 +95,9 @@ class RedisStore(Store):
 
     def refresh(self, timeout: float) -> Promises:
         _, _, (info,) = self._script(timeout, b"settings")
+        if b"cluster_enabled:1" in info:
+            # One of the replicas takes over if this node dies, and the URL may name no other.
+            self._servers.remember((host, int(port)) for host, port in _REPLICA.findall(info.decode()))
         return _promises(info.decode())
 
     def describe_epoch(self, timeout: float) -> EpochInfo:

@@ -21,6 +21,9 @@ PAGE: Final = 500
 TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
     namespace TEXT NOT NULL, key TEXT NOT NULL, version TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (namespace, key)
 );"""
+_SHARED_WITHOUT_WAL: Final = """SELECT 1 FROM sqlite_master, pragma_journal_mode
+    WHERE type = 'table' AND name <> 'tenure_documents' AND journal_mode <> 'wal' LIMIT 1"""
+_READERS_BLOCK: Final = "Every query of your own tables in this file blocks renewals. Use a separate file for tenure"
 _ROW: Final = "namespace = :namespace AND key = :key"
 
 # A connection that is open during a fork spoils SQLite's locks in the child. So each call has its own, and a fork waits for it.
@@ -52,7 +55,8 @@ class SqliteStore(Store):
                 f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes"
             )
         self._run(TABLE, timeout)
-        return Promises("sqlite", poll_interval=1.0)
+        shared, _ = self._run(_SHARED_WITHOUT_WAL, timeout)
+        return Promises("sqlite", poll_interval=1.0, warnings=(_READERS_BLOCK,) if shared else ())
 
     def setup(self) -> str:
         return TABLE

@@ -11,6 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from tenure.stores.store import Seen
+
 PRIORITY: Final = "p/"
 TICK_S: Final = 0.25
 # A document is busy after so many writes with less than GAP_S between them.
@@ -22,6 +24,7 @@ PATIENCE_S: Final = 0.15
 # The pause must cover a swap that was already in flight, the caller's next refused swap, and the swap that succeeds.
 PAUSE_ROUND_TRIPS: Final = 3
 PAUSE_MAX_S: Final = 1.0
+_ABSENT: Final = Seen(None, None, None)
 
 
 @dataclass(slots=True)
@@ -32,6 +35,7 @@ class Race:
         pause_max_s: how long this caller can still afford to pause for others.
         round_trip_s: how long its last refused swap took.
         asked_until: when its request for priority ends.
+        request: the document of that request, as far as it is known.
         checked: it has read the requests of others.
     """
 
@@ -40,6 +44,7 @@ class Race:
     since: float = 0.0
     round_trip_s: float = 0.0
     asked_until: float = 0.0
+    request: Seen = _ABSENT
     checked: bool = False
 
     def lost(self, sent: float, now: float) -> None:

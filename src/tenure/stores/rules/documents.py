@@ -321,7 +321,7 @@ class Documents:
             before = before or decode(kind, key, seen.value)
             draft, outcomes = _apply(edits, before, seen)
             if draft.force:
-                if (yield from self.take_turns(key, before, race)):
+                if (yield from self.give_way(key, before, race)):
                     fresh = False
                     continue
                 try:
@@ -334,11 +334,9 @@ class Documents:
                 writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
                 for each in writers:
                     each.unanswered += 1
-                done, seen = yield from self.swap(swap)
+                done, seen = yield from self.compete(swap, race)
                 for each in writers:
                     each.unanswered -= 1
-                if not done:
-                    race.lost(began, self.clock())
             elif not (done := fresh):
                 seen = yield from self.read(key)
             for each, outcome in zip(edits, outcomes, strict=True):
@@ -360,43 +358,44 @@ class Documents:
     def _just_written(self, body: Body) -> bool:
         return self.approximate_age(body.at, body.wall) < GAP_S
 
-    def take_turns(self, key: str, body: Body, race: Race) -> Rule[bool]:
-        """Before a swap, ask for priority or give way to a caller that has. Returns whether time has passed."""
-        now = self.clock()
-        if race.starving(now):
-            if now < race.asked_until:
-                return False
-            yield from self._ask_for_priority(key, race)
-        elif body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
+    def give_way(self, key: str, body: Body, race: Race) -> Rule[bool]:
+        """Before a swap of a busy document, pause if another caller has asked for priority. Returns whether time has passed."""
+        if body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
             return False
+        now, tick = self.clock(), self.approximate_time() // TICK_S * TICK_S
+        checked, pause_until = self._checked.get(key, (None, 0.0))
+        if race.starving(now):
+            return False
+        if now < pause_until:
+            pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
+            yield Pause(pause_s, keeps_turn=True)
+            race.losses = 0
+        elif checked != tick and not race.checked:
+            race.checked = True
+            yield from self._check_priority(key, tick)
         else:
-            tick = self.approximate_time() // TICK_S * TICK_S
-            checked, pause_until = self._checked.get(key, (None, 0.0))
-            if now < pause_until:
-                pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
-                yield Pause(pause_s, keeps_turn=True)
-                race.losses = 0
-            elif checked != tick and not race.checked:
-                race.checked = True
-                yield from self._check_priority(key, tick)
-            else:
-                return False
+            return False
         return True
 
-    def _ask_for_priority(self, key: str, race: Race) -> Rule[None]:
-        seen = yield from self.read(PRIORITY + key)
-        for _ in range(2):
-            body, now = decode(PriorityBody, PRIORITY + key, seen.value), self.approximate_time()
-            lasts_s = TICK_S + race.needs_s
-            if 0 < body.until - now <= TICK_S + PAUSE_MAX_S and body.pause >= race.needs_s / 2:
-                # Another caller has asked for about as much.
-                lasts_s = body.until - now
-                break
-            body.until, body.pause = round(now + lasts_s, 3), round(race.needs_s, 4)
-            done, seen = yield from self.swap(self.write(PRIORITY + key, Draft(body, seen, durable=False)))
-            if done:
-                break
-        race.asked_until = self.clock() + lasts_s + race.needs_s
+    def compete(self, swap: Swap, race: Race) -> Rule[tuple[bool, Seen]]:
+        """Send a swap. If the caller keeps losing, a request for priority travels with it."""
+        sent = self.clock()
+        if sent < race.asked_until or not race.starving(sent):
+            answer = yield from self.swap(swap)
+        else:
+            key, lasts_s = PRIORITY + swap.key, TICK_S + race.needs_s
+            body = PriorityBody(until=round(self.approximate_time() + lasts_s, 3), pause=round(race.needs_s, 4))
+            request = self.write(key, Draft(body, race.request, durable=False))
+            answer, (asked, race.request) = yield from self.swap_all([swap, request])
+            if not asked:
+                # Another caller may have asked for about as much.
+                other = decode(PriorityBody, key, race.request.value)
+                lasts_s = other.until - self.approximate_time()
+                asked = 0 < lasts_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.needs_s / 2
+            race.asked_until = sent + lasts_s if asked else 0.0
+        if not answer[0]:
+            race.lost(sent, self.clock())
+        return answer
 
     def _check_priority(self, key: str, tick: float) -> Rule[None]:
         body = yield from self.get(PriorityBody, PRIORITY + key)

@@ -62,18 +62,17 @@ class RecordWrite:
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
         last = self._last_write(rules)
-        if last is not None and (yield from documents.take_turns(key, last.body, race)):
+        if last is not None and (yield from documents.give_way(key, last.body, race)):
             last = None
         seen = last.seen if last else (yield from documents.read(key))
         while True:
-            began = documents.clock()
             body = last.body if last else decode(RecordBody, key, seen.value)
             if version := self._landed(seen, body):
                 return self._result(version)
             if body.name and (hold is None or hold.name != body.name):
                 name, token = (hold.name, hold.entry.token) if hold else ("", 0)
                 raise fenced_error(self.about, body.name, name, token, self.expected_version)
-            if last is None and (yield from documents.take_turns(key, body, race)):
+            if last is None and (yield from documents.give_way(key, body, race)):
                 seen = yield from documents.read(key)
                 continue
             if hold is not None:
@@ -89,14 +88,13 @@ class RecordWrite:
                 return False
             self.sent_on, repeated = (seen, body.version), self.sent_on is not None
             new = self._written(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
-            swapped, seen = yield from documents.swap(documents.write(key, Draft(new, seen)))
+            swapped, seen = yield from documents.compete(documents.write(key, Draft(new, seen)), race)
             if swapped or not repeated:
                 self.sent_on = None
             if swapped:
                 if self.value is not None:
                     written[self.key] = LastWrite(seen, new, noted_at)
                 return self._result(new.version)
-            race.lost(began, documents.clock())
 
     def end(self) -> bool:
         """Call this when no attempt follows. Returns False if a swap may still land: the record stays noted until ``invalidate``."""

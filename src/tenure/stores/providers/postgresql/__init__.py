@@ -6,6 +6,7 @@ and leaves no state in the session, so it also works behind a pooler such as PgB
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 import time
@@ -20,6 +21,8 @@ from tenure.stores.providers.postgresql.batch import Batch
 from tenure.stores.providers.postgresql.connection import Connection, RolledBack, Rows, parse_url
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
+
+logger = logging.getLogger(__name__)
 
 PAGE: Final = 500
 HEARTBEAT_S: Final = 5.0
@@ -47,6 +50,9 @@ _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)
     WHERE relname = 'tenure_documents' AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
     ORDER BY array_position(current_schemas(true), nspname), nspname"""
 
+_PUBLICATIONS: Final = "SELECT DISTINCT pubname FROM pg_publication_tables WHERE tablename = 'tenure_documents'"
+
+_MISSING: Final = ("42P01", "42883")
 _DUPLICATE: Final = ("42P07", "42710", "23505")
 _FORBIDDEN: Final = ("42501", "3F000")
 _LOCK_TIMEOUT: Final = "55P03"
@@ -86,6 +92,12 @@ class PostgresStore(Store):
             except RolledBack as error:
                 if error.state not in _DUPLICATE:
                     raise
+            for (publication,) in self._run(_PUBLICATIONS, deadline):
+                logger.warning(
+                    "store.published publication=%s hint=its subscribers stop until they have tenure's new tables, too. "
+                    "Run the SQL of tenure init --print on each of them",
+                    publication.decode(errors="replace"),
+                )
             return promises
         name, visible, current = installations[0]
         if visible == b"f":
@@ -195,6 +207,9 @@ class PostgresStore(Store):
                 if error.state in _FORBIDDEN:
                     hint = f"let an administrator run this, which tenure init --print also shows:\n{schema.SETUP}"
                     raise UsageError(error.detail, hint) from None
+                if error.state in _MISSING:
+                    # Creating them here would conflict with a restore that is in progress.
+                    raise Unavailable(f"tenure's tables are gone, so run tenure init ({error.detail})") from None
                 if error.state != _LOCK_TIMEOUT:
                     raise
                 failure = error

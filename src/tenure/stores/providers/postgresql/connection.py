@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
+from urllib.parse import quote, unquote
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
@@ -27,7 +28,9 @@ _CANCEL_ANSWER_S: Final = 0.1
 # An older libpq leaves the rest of a large TLS record in its buffer, where poll does not see it.
 _POLL_MS: Final = 20
 # Parameters for the pools of Prisma, Supabase and asyncpg.
-_FOREIGN: Final = re.compile(r"(pgbouncer|connection_limit|pool_timeout|supa|(prepared_)?statement_cache_size)=")
+_FOREIGN: Final = re.compile(
+    r"(pgbouncer|connection_limit|pool_timeout|command_timeout|supa|(prepared_)?statement_cache_size)="
+)
 # The SQLSTATE classes that prove a rollback. Others, such as a cancellation, can also arrive after a procedure has committed.
 _ROLLED_BACK: Final = ("0A", "22", "23", "25", "2D", "3F", "40", "42", "55")
 
@@ -43,18 +46,28 @@ class RolledBack(Unavailable):
 def parse_url(url: str) -> dict[str, Any]:
     """Return libpq's options for a URL that was written for psql, SQLAlchemy or another driver."""
     base, mark, query = url.partition(":")[2].replace(" ", "%20").partition("?")
-    parameters = []
+    parameters, hosts = [], []
     for parameter in query.split("&"):
-        if parameter.startswith("options=") and "%20" not in parameter:
+        if parameter.startswith("host="):
+            hosts.append(unquote(parameter.removeprefix("host=")))
+        elif parameter.startswith("options=") and "%20" not in parameter:
             # SQLAlchemy and urlencode write a space as a plus sign, which libpq takes literally.
             parameters.append(parameter.replace("+", "%20"))
         elif not _FOREIGN.match(parameter):
             # asyncpg calls the parameter ``ssl``. libpq itself knows ``ssl=true``.
             parameters.append(re.sub("^ssl=(?!true$)", "sslmode=", parameter))
     try:
-        return conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join(parameters)}")
+        return conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join([*parameters, *_host_parameters(hosts)])}")
     except psycopg.Error as error:
         raise UsageError(f"the URL cannot be read: {str(error).strip()}", "write it as for psql") from None
+
+
+def _host_parameters(hosts: list[str]) -> list[str]:
+    """SQLAlchemy writes several servers as ``host=a:1&host=b:2``, where libpq needs ``host=a,b&port=1,2``."""
+    found = [re.fullmatch(r"([^:/,]+):(\d+)", host) for host in hosts]
+    names = ",".join(each[1] if each else host for each, host in zip(found, hosts, strict=True))
+    ports = ",".join(each[2] if each else "" for each in found)
+    return [f"host={quote(names, safe='')}"] * bool(hosts) + [f"port={ports}"] * any(found)
 
 
 class Connection:
