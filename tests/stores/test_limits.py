@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 import tenure
 from tenure.core.runtime import logs
-from tenure.stores import Seen, lookup
+from tenure.stores import Seen, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
 from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES
+from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import Sender
+from tenure.stores.tasks import Task
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import held, lose_next_answer, real_swap, run
 from tests.stores.support_memory import url as url
@@ -170,3 +175,109 @@ def test_group_with_too_many_renewals_is_logged(
     held(coordinator, max_leaders=100)
     logs.flush()
     assert ("store.crowded" in caplog.text) == warns
+
+
+def test_burst_that_overfills_a_document_gets_the_slots_that_fit(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def crowd() -> list[Any]:
+        options: dict[str, Any] = {"max_leaders": 300, "metadata": {"text": "x" * 500}, "timeout": 60}
+        return await asyncio.gather(
+            *(coordinator.aio.acquire("job", **options) for _ in range(300)), return_exceptions=True
+        )
+
+    swaps = []
+
+    def counted(*asked: Any) -> tuple[bool, Seen]:
+        swaps.append(1)
+        return real_swap(*asked)
+
+    monkeypatch.setattr(MemoryStore, "swap", counted)
+    assert sum(hasattr(each, "token") for each in asyncio.run(crowd())) > 150
+    assert len(swaps) < 100
+
+
+@contextlib.contextmanager
+def _swap_is_held(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tuple[threading.Event, threading.Event]]:
+    """The next swap that contains ``wanted`` sets the first event, and waits for the second or the end of the block."""
+    arrived, proceed, swap = threading.Event(), threading.Event(), MemoryStore.swap
+
+    def hold(store: MemoryStore, key: str, version: object, new: Any, timeout: float) -> tuple[bool, Seen]:
+        if new is not None and wanted in new.value and not arrived.is_set():
+            arrived.set()
+            proceed.wait()
+        return swap(store, key, version, new, timeout)
+
+    monkeypatch.setattr(MemoryStore, "swap", hold)
+    try:
+        yield arrived, proceed
+    finally:
+        proceed.set()
+
+
+def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
+    loop = cast(StoreLoop, coordinator._backend.loop)
+    eventually(lambda: len(loop.lines["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
+
+
+def test_refused_caller_leaves_no_grant_in_a_delayed_swap(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = held(coordinator, lease_time=600)
+    with (
+        ThreadPoolExecutor(3) as threads,
+        _swap_is_held(monkeypatch, b" extended ") as (extending, extend),
+        _swap_is_held(monkeypatch, b" released ") as (releasing, release),
+    ):
+        threads.submit(lease.extend)
+        assert extending.wait(10)
+        released = threads.submit(lease.release)
+        _waiting(coordinator, 2)
+        second = threads.submit(coordinator.acquire, "job", lease_time=600, timeout=20)
+        _waiting(coordinator, 3)
+        extend.set()
+        assert releasing.wait(10)
+        granted = second.result()
+        release.set()
+        assert released.result()
+    assert [each.token for each in coordinator.leases()] == ([granted.token] if granted else [])
+
+
+def test_releases_that_share_a_lost_answer_all_succeed(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leases = [held(coordinator, max_leaders=50) for _ in range(40)]
+    with ThreadPoolExecutor(41) as threads, _swap_is_held(monkeypatch, b" extended ") as (extending, extend):
+        threads.submit(leases[0].extend)
+        assert extending.wait(10)
+        releasing = [threads.submit(lease.release) for lease in leases]
+        _waiting(coordinator, 41)
+        lose_next_answer(monkeypatch, "n/")
+        extend.set()
+        assert all(each.result() for each in releasing)
+
+
+def test_waiters_do_not_keep_a_renewal_off_its_connection(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every call of the waiters hangs, and they overtake each other more often than the renewal would."""
+    resume, read = threading.Event(), MemoryStore.read
+
+    def hang(store: MemoryStore, key: str, timeout: float) -> Seen:
+        if sys._getframe(1).f_code.co_name != "swap":
+            resume.wait()
+        return read(store, key, timeout)
+
+    async def main() -> None:
+        async with await tenure.aio.connect(f"{url}?max_connections=2", timeout=30) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=1.5, auto_extend=True)
+            assert lease is not None
+            monkeypatch.setattr(MemoryStore, "read", hang)
+            waiters = [asyncio.create_task(coordinator.acquire("job", wait_time=2.5)) for _ in range(30)]
+            lost = await asyncio.to_thread(lease.lost.wait, 2.5)
+            resume.set()
+            await asyncio.gather(*waiters)
+            assert not lost
+            await lease.release()
+
+    monkeypatch.setattr(Task, "patience_s", 0.05)
+    monkeypatch.setattr(holding, "_make_urgent", lambda task, _: vars(task).update(urgent=True, patience_s=0.15))
+    asyncio.run(main())

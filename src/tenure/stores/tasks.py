@@ -330,11 +330,14 @@ class Task(Awaited, Generic[T]):
             self._loop.post(line.tasks[line.width - 1]._check_line, line)
 
     def _check_line(self, line: Line) -> None:
-        if (
-            isinstance(self._request, (Turn, Admit))
-            and self._loop.lines[self._request.key] is line
-            and line.admits(self)
-        ):
+        request = self._request
+        if not isinstance(request, (Turn, Admit)) or self._loop.lines[request.key] is not line or not line.admits(self):
+            return
+        if self._check_passenger(self._passenger()):
+            return
+        if self._loop.clock() >= self.until:
+            self._time_out(None)
+        else:
             self._resume(None)
 
     def _passenger(self) -> Passenger | None:
@@ -354,6 +357,9 @@ class Task(Awaited, Generic[T]):
         if self._check_passenger(self._passenger()):
             return
         wait_s = min(line.moved_at + max(self.patience_s, 2 * self._loop.sender.round_trip_s), self.until) - now
+        if not self.urgent and any(task.urgent for task in itertools.islice(line.tasks, 2)):
+            # It would take a renewal with it, away from the reserved connection.
+            wait_s = min(self.patience_s, self.until - now)
         if wait_s > 0 and not line.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
         elif now >= self.until:

@@ -118,7 +118,8 @@ def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Out
     """Run the edits one after the other. The combined draft has ``force`` if it must be written."""
     combined, outcomes = Draft(body, seen, durable=False), []
     for edit in edits:
-        draft = Draft(copy(combined.body), seen)
+        # An earlier swap with this edit may still land, with another outcome. A new version of the document prevents that.
+        draft = Draft(copy(combined.body), seen, force=edit.unanswered > 0)
         try:
             value = edit.apply(draft)
         except Exception as error:
@@ -329,7 +330,7 @@ class Documents:
                 except Unavailable:
                     if len(edits) == 1:
                         raise
-                    del edits[1:]
+                    del edits[len(edits) // 2 :]
                     continue
                 writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
                 for each in writers:

@@ -60,6 +60,7 @@ class Hold:
         renewals_per_s: how often the processes that held the name at the grant rewrite its document.
         previous: the event that ended the slot's last lease.
         released: a release has begun, so no renewal and no write follows.
+        release_event: the number of the event that the first attempt to release was to write.
         gone: a record write has found that the store no longer lists the lease.
     """
 
@@ -74,6 +75,7 @@ class Hold:
     renewals_per_s: float = 0.0
     previous: Event | None = None
     released: bool = False
+    release_event: int = 0
     gone: bool = False
 
 
@@ -173,7 +175,12 @@ class LeaseRules:
             if mine is None and now < hold.deadline:
                 mine = self._come_back(hold, draft)
             if mine is None:
-                return False
+                # An earlier attempt may have landed, and its event may have been dropped since.
+                return (
+                    0 < hold.release_event <= body.dropped_event
+                    and now < hold.deadline
+                    and not was_revoked(body, token)
+                )
             self._prevail(body, mine)
             if hold.writes or mine.writes:
                 mine = mine._replace(writes=tuple(hold.writes))
@@ -185,6 +192,7 @@ class LeaseRules:
                 outcome,
                 self.documents.stamp(keep_s) if keeps else None,
             )
+            hold.release_event = hold.release_event or body.newest_event
             draft.durable = keeps or hold.end - now >= LAZY_RELEASE_S
             return True
 
