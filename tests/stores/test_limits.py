@@ -278,6 +278,9 @@ def test_waiters_do_not_keep_a_renewal_off_its_connection(url: str, monkeypatch:
             assert not lost
             await lease.release()
 
+    def make_urgent(task: Task[Any], lease: object) -> None:
+        task.urgent, task.patience_s = True, 0.15
+
     monkeypatch.setattr(Task, "patience_s", 0.05)
-    monkeypatch.setattr(holding, "_make_urgent", lambda task, _: vars(task).update(urgent=True, patience_s=0.15))
+    monkeypatch.setattr(holding, "_make_urgent", make_urgent)
     asyncio.run(main())

@@ -131,6 +131,23 @@ def test_several_hosts_as_sqlalchemy_writes_them(server: Postgres, query: str) -
     tenure.connect(f"postgresql+asyncpg://shop@/postgres?{query.format(server.port)}").close()
 
 
+def test_call_that_times_out_keeps_its_connection(server: Postgres, url: str) -> None:
+    """On a server without free slots, the holder would not get another one."""
+    sessions = (
+        f"SELECT pid FROM pg_stat_activity WHERE application_name = 'tenure' AND datname = '{url.rpartition('/')[2]}'"
+    )
+    with tenure.connect(f"{url}?max_connections=1") as coordinator, psycopg.connect(url) as maintenance:
+        held(coordinator).release()
+        eventually(lambda: len(server.ask(sessions)) == 1, 5.0, "the first contact's session has ended")
+        before = server.ask(sessions)
+        maintenance.execute("LOCK tenure_documents")
+        with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
+            coordinator.records.put("key", b"", timeout=0.2)
+        maintenance.rollback()
+        coordinator.records.put("key", b"")
+        assert server.ask(sessions) == before
+
+
 def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres, url: str) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE ROLE anon; CREATE ROLE authenticated")

@@ -18,7 +18,7 @@ from tenure.core.promises import Promises
 from tenure.stores.connections import Connections, share
 from tenure.stores.providers.postgresql import epoch, schema, settings
 from tenure.stores.providers.postgresql.batch import Batch
-from tenure.stores.providers.postgresql.connection import Connection, RolledBack, Rows, parse_url
+from tenure.stores.providers.postgresql.connection import Cancelled, Connection, RolledBack, Rows, parse_url
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
@@ -193,7 +193,7 @@ class PostgresStore(Store):
 
     def _run(self, sql: str, deadline: float, *values: str | bytes) -> Rows:
         """Run one transaction. ``Unavailable`` and ``UsageError`` mean that it had no effect."""
-        failure = Unavailable("no answer in time")
+        failure: Exception = Unavailable("no answer in time")
         if self._closing.is_set() or deadline <= time.monotonic():
             raise failure
         # An error inside this block closes the connections, so errors that leave them usable are raised after it.
@@ -203,6 +203,9 @@ class PostgresStore(Store):
             try:
                 if not self._closing.is_set() and deadline > time.monotonic():
                     return connection.execute(sql, values, deadline)
+            except Cancelled as error:
+                # A server that is overloaded may have no free slot for a new connection.
+                failure = error
             except RolledBack as error:
                 if error.state in _FORBIDDEN:
                     hint = f"let an administrator run this, which tenure init --print also shows:\n{schema.SETUP}"

@@ -20,7 +20,7 @@ from tenure.core.runtime.extras import extra
 with extra("postgresql"):
     import psycopg
     from psycopg.conninfo import conninfo_to_dict
-    from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
+    from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, TransactionStatus
 
 CANCEL_TIMEOUT_S: Final = 1.0
 _CANCEL_ATTEMPTS: Final = 2
@@ -41,6 +41,10 @@ class RolledBack(Unavailable):
     """The server has rolled a statement back. ``state`` is the SQLSTATE."""
 
     state = ""
+
+
+class Cancelled(TimeoutError):
+    """A statement timed out, and the server has stopped it. Its outcome is unknown, but the connection can be used again."""
 
 
 def parse_url(url: str) -> dict[str, Any]:
@@ -71,7 +75,7 @@ def _host_parameters(hosts: list[str]) -> list[str]:
 
 
 class Connection:
-    """A connection for one thread at a time. Close it after any error other than ``RolledBack``.
+    """A connection for one thread at a time. Close it after any error other than ``RolledBack`` or ``Cancelled``.
 
     Args:
         options: for libpq.
@@ -107,8 +111,9 @@ class Connection:
             self._pq.send_query(sql.encode())
         try:
             result = self._last_result(lambda: time.monotonic() > deadline or self._closing.is_set())
-        except TimeoutError:
-            self._cancel()
+        except TimeoutError as error:
+            if self._cancel():
+                raise Cancelled(*error.args) from None
             raise
         if b"SyncRepWaitForLSN" in self._notice_sources:
             raise ConnectionError("the commit was cancelled while it waited for a synchronous standby")
@@ -130,7 +135,7 @@ class Connection:
         self._poll.poll(milliseconds)
         self._pq.consume_input()
 
-    def _last_result(self, expired: Callable[[], bool]) -> Any:
+    def _last_result(self, expired: Callable[[], bool], cancelled: bool = False) -> Any:
         pq, last = self._pq, None
         while True:
             while (sending := pq.flush()) or pq.is_busy():
@@ -139,29 +144,33 @@ class Connection:
                     raise TimeoutError("no answer in time")
             if (result := pq.get_result()) is None:
                 break
-            if result.status == ExecStatus.FATAL_ERROR and not isinstance(error := _error(result), RolledBack):
+            failed = result.status == ExecStatus.FATAL_ERROR and not cancelled
+            if failed and not isinstance(error := _error(result), RolledBack):
                 raise error
             last = result
         if last is None or pq.status != ConnStatus.OK:
             raise ConnectionError("the connection was lost")
         return last
 
-    def _cancel(self) -> None:
+    def _cancel(self) -> bool:
         """Stop the statement, because a backend that waits for a lock or a standby does not notice a closed connection.
 
         The connection stays open until the server answers, since PgBouncer forwards a cancel request only for a connected
         client. The request is repeated because the server ignores one that overtakes its statement.
+
+        Returns whether the connection is ready for another statement.
         """
         with contextlib.suppress(psycopg.Error, OSError, RuntimeError):
             for _ in range(_CANCEL_ATTEMPTS):
                 self._request_cancel()
                 if self._answers_within(_CANCEL_ANSWER_S):
-                    return
+                    return self._pq.transaction_status == TransactionStatus.IDLE
+        return False
 
     def _answers_within(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds
         with contextlib.suppress(TimeoutError):
-            self._last_result(lambda: time.monotonic() > deadline)
+            self._last_result(lambda: time.monotonic() > deadline, cancelled=True)
             return True
         return False
 
