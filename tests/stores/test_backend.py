@@ -14,6 +14,7 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason, ProtocolError
+from tenure.recipes import Migrated, MigrationGate
 from tenure.stores import Document, Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records
@@ -167,6 +168,23 @@ def test_schedule_resumes_after_the_store_refused_the_account(
                     lambda: None
                 )()
         eventually(lambda: runs, 20.0, "the schedule runs")
+
+
+def test_finished_migration_is_recorded_after_an_outage(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def migrate() -> None:
+        over = time.monotonic() + 0.7
+
+        def unreachable(*asked: Any) -> tuple[bool, Seen]:
+            if time.monotonic() < over:
+                raise ConnectionResetError
+            return real_swap(*asked)
+
+        monkeypatch.setattr(MemoryStore, "swap", unreachable)
+
+    monkeypatch.setattr("tenure.recipes.migration.RECORD_TIMEOUT_S", 0.3)
+    assert isinstance(MigrationGate(coordinator).run("schema", migrate), Migrated)
 
 
 def test_grant_that_its_caller_never_heard_of_is_taken_back(

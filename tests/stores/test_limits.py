@@ -220,8 +220,9 @@ def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
     eventually(lambda: len(loop.lines["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
 
 
+@pytest.mark.parametrize("retried", [False, True])
 def test_refused_caller_leaves_no_grant_in_a_delayed_swap(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, retried: bool
 ) -> None:
     lease = held(coordinator, lease_time=600)
     with (
@@ -237,6 +238,14 @@ def test_refused_caller_leaves_no_grant_in_a_delayed_swap(
         _waiting(coordinator, 3)
         extend.set()
         assert releasing.wait(10)
+        if retried:
+            swap = MemoryStore.swap
+
+            def refuse_once(*_: object) -> Any:
+                monkeypatch.setattr(MemoryStore, "swap", swap)
+                raise tenure.Unavailable("too many clients")
+
+            monkeypatch.setattr(MemoryStore, "swap", refuse_once)
         granted = second.result()
         release.set()
         assert released.result()

@@ -23,6 +23,7 @@ from tenure.electors.results import Skipped
 from tenure.electors.tasks import AsyncLeaderElector
 
 _PREFIX: Final = "once/"
+RECORD_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +100,20 @@ class _Gate(ABC):
     @abstractmethod
     async def _lead(self, name: str, action: Callable[[], Any]) -> results.RunResult[MigrationOutcome]: ...
 
+    async def _record(self, key: str, lease: Any) -> None:
+        """Record that the work is done. Giving up would let the next process repeat it, so this waits for an outage to end."""
+        clock, value = self._coordinator.blocking.monotonic, record_value(lease.node_id)
+        until = clock() + lease.lease_time
+        while True:
+            sent = clock()
+            try:
+                await self._call(self._coordinator.records.put, key, value, lease=lease, timeout=RECORD_TIMEOUT_S)
+                return
+            except CoordinationError as error:
+                timed_out = error.retryable and clock() - sent > RECORD_TIMEOUT_S / 2
+                if not timed_out or not lease.remaining() or clock() > until:
+                    raise
+
     async def _run(
         self, id: str, migrate: Callable[[], object], is_applied: Callable[[], object] | None, *, again: bool = False
     ) -> MigrationOutcome:
@@ -119,7 +134,7 @@ class _Gate(ABC):
             began = clock()
             await self._call(migrate)
             if is_applied is None:
-                await self._call(records.put, key, record_value(lease.node_id), lease=lease)
+                await self._record(key, lease)
             elif not await applied():
                 raise CoordinationError(
                     f"{id!r} ended, and is_applied() still says that it is not done",

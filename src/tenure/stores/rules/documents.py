@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
@@ -25,6 +26,9 @@ SLACK_S: Final = 1.0
 READING_S: Final = 60.0
 CACHED_MAX: Final = 512
 STAMPS_MAX: Final = 50_000
+UNANSWERED_KEPT: Final = 16
+# So many edits share a swap. More would keep the I/O thread from its timers for too long.
+COMBINED_MAX: Final = 128
 # Combined edits must not grow a document beyond this size, because each of them has only checked the room for itself.
 COMBINED_MAX_BYTES: Final = 160 * 1024
 _RENEWALS_ADD_BYTES: Final = 1024
@@ -118,8 +122,7 @@ def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Out
     """Run the edits one after the other. The combined draft has ``force`` if it must be written."""
     combined, outcomes = Draft(body, seen, durable=False), []
     for edit in edits:
-        # An earlier swap with this edit may still land, with another outcome. A new version of the document prevents that.
-        draft = Draft(copy(combined.body), seen, force=edit.unanswered > 0)
+        draft = Draft(copy(combined.body), seen)
         try:
             value = edit.apply(draft)
         except Exception as error:
@@ -157,6 +160,8 @@ class Documents:
         self.on_epoch: Callable[[], object] = lambda: None
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
+        # By key, the versions that swaps without an answer were meant to replace.
+        self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
         self._over_at: OrderedDict[str, float] = OrderedDict()
         # By key: the last tick in which this process checked for a request for priority, and until when it pauses.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
@@ -296,14 +301,15 @@ class Documents:
                 del self._waiting[key]
         if not mine.done:
             mine.carrier = mine
-            yield from self._carry(kind, key, [mine, *self._board(key, mine)])
+            yield from self._carry(kind, key, [mine, *self._board(key, mine, COMBINED_MAX - 1)])
         if mine.error is not None:
             raise mine.error
         return mine.result
 
-    def _board(self, key: str, carrier: _Edit) -> list[_Edit]:
+    def _board(self, key: str, carrier: _Edit, room: int) -> list[_Edit]:
         """Take over the waiting edits, including those of an earlier carrier, which has failed or hangs."""
-        edits = [each for each in self._waiting.get(key, ()) if not each.done and each.carrier is not carrier]
+        waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.carrier is not carrier)
+        edits = list(itertools.islice(waiting, room))
         for each in edits:
             each.carrier = carrier
         return edits
@@ -321,6 +327,9 @@ class Documents:
             began = self.clock()
             before = before or decode(kind, key, seen.value)
             draft, outcomes = _apply(edits, before, seen)
+            if not draft.force and seen.version in self._unanswered.get(key, ()):
+                # A swap of this version may still land, and contradict these outcomes. A new version prevents that.
+                draft = Draft(copy(before), seen, force=True)
             if draft.force:
                 if (yield from self.give_way(key, before, race)):
                     fresh = False
@@ -333,11 +342,7 @@ class Documents:
                     del edits[len(edits) // 2 :]
                     continue
                 writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
-                for each in writers:
-                    each.unanswered += 1
-                done, seen = yield from self.compete(swap, race)
-                for each in writers:
-                    each.unanswered -= 1
+                done, seen = yield from self._send(swap, race, writers)
             elif not (done := fresh):
                 seen = yield from self.read(key)
             for each, outcome in zip(edits, outcomes, strict=True):
@@ -349,10 +354,28 @@ class Documents:
                 entry: tuple[Seen, Body] = (seen, draft.body)
                 _remember(self._cache, key, entry)
             # A renewal must not have to wait until this race is over. But the answer is older than the edits that join now.
-            late = self._board(key, mine) if draft.force and not done and not mine.done else []
+            late = (
+                self._board(key, mine, COMBINED_MAX - len(edits)) if draft.force and not done and not mine.done else []
+            )
             edits += late
             race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
             seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
+
+    def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
+        """If no answer comes, the rule is dropped, and the swap stays on record as unanswered."""
+        versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
+        _remember(self._unanswered, swap.key, versions)
+        versions.append(swap.version)
+        for each in writers:
+            each.unanswered += 1
+        answer = yield from self.compete(swap, race)
+        for each in writers:
+            each.unanswered -= 1
+        if swap.version in versions:
+            versions.remove(swap.version)
+        if not versions and self._unanswered.get(swap.key) is versions:
+            del self._unanswered[swap.key]
+        return answer
 
     # Contention: see ``contention.py``.
 
