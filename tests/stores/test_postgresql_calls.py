@@ -333,3 +333,12 @@ def test_listener_notices_a_connection_that_died_silently(
         with stopped(*server.backends("query LIKE 'LISTEN%'")):
             monkeypatch.setattr(postgresql, "HEARTBEAT_S", 0.1)
             assert isinstance(listener.exception(TIMEOUT_S), TimeoutError)
+
+
+def test_connection_to_a_primary_that_has_lost_its_standby_is_not_kept(server: DurablePostgres, store: Store) -> None:
+    """The standby may have been promoted, and only a new connection would find it."""
+    put(store, "n/a")
+    before = set(server.backends())
+    with server.standby_away(), pytest.raises(TimeoutError):
+        store.swap("n/b", None, document(), 0.5)
+    eventually(lambda: before - set(server.backends()), TIMEOUT_S, "the connection is closed")

@@ -23,6 +23,8 @@ with extra("postgresql"):
     from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, TransactionStatus
 
 CANCEL_TIMEOUT_S: Final = 1.0
+# The server function that warns when a commit stops waiting for the synchronous standby.
+_STANDBY_WAIT: Final = b"SyncRepWaitForLSN"
 _CANCEL_ATTEMPTS: Final = 2
 _CANCEL_ANSWER_S: Final = 0.1
 # An older libpq leaves the rest of a large TLS record in its buffer, where poll does not see it.
@@ -112,10 +114,11 @@ class Connection:
         try:
             result = self._last_result(lambda: time.monotonic() > deadline or self._closing.is_set())
         except TimeoutError as error:
-            if self._cancel():
+            # A primary that waits for its standby may have been replaced by it, so the next call must connect anew.
+            if self._cancel() and _STANDBY_WAIT not in self._notice_sources:
                 raise Cancelled(*error.args) from None
             raise
-        if b"SyncRepWaitForLSN" in self._notice_sources:
+        if _STANDBY_WAIT in self._notice_sources:
             raise ConnectionError("the commit was cancelled while it waited for a synchronous standby")
         if result.status == ExecStatus.FATAL_ERROR:
             raise _error(result)
