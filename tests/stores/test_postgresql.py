@@ -251,7 +251,9 @@ def test_renewals_do_not_bloat_the_table(url: str) -> None:
         administrator.autocommit, sizes = True, []
         for _ in range(2):
             assert all(isinstance(lease.extend(), Extended) for _ in range(1000))
-            sizes += administrator.execute("SELECT pg_total_relation_size('tenure_documents')").fetchall()[0]
+            # Without the free space map and the visibility map, which the first autovacuum creates.
+            query = "SELECT pg_relation_size('tenure_documents') + pg_indexes_size('tenure_documents')"
+            sizes += administrator.execute(query).fetchall()[0]
     assert sizes[1] < 1.5 * sizes[0]
 
 
