@@ -22,6 +22,7 @@ from tenure.stores.rules import sweep
 from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES
+from tenure.stores.rules.requests import Rule
 from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import Sender
 from tenure.stores.tasks import Task
@@ -293,3 +294,21 @@ def test_waiters_do_not_keep_a_renewal_off_its_connection(url: str, monkeypatch:
     monkeypatch.setattr(Task, "patience_s", 0.05)
     monkeypatch.setattr(holding, "_make_urgent", make_urgent)
     asyncio.run(main())
+
+
+def test_task_with_many_requests_takes_turns_with_others(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys, read = [], MemoryStore.read
+
+    def recorded(store: MemoryStore, key: str, timeout: float) -> Seen:
+        keys.append(key)
+        return read(store, key, timeout)
+
+    def start(backend: StoreBackend) -> Rule[object]:
+        backend._holding.spawn("other", lambda _: backend.documents.read("other"))
+        return backend.documents.read_all([f"many/{number}" for number in range(32)])
+
+    with tenure.connect(f"{url}?max_connections=1") as coordinator:
+        monkeypatch.setattr(MemoryStore, "read", recorded)
+        run(coordinator, start)
+        eventually(lambda: "other" in keys, 5.0, "the other task has been served")
+    assert keys.index("other") < 4

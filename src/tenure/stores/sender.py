@@ -7,6 +7,7 @@ are used, up to the limit. One of those is reserved for renewals.
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -159,7 +160,10 @@ class Sender:
     def _take(self, queue: deque[Job]) -> list[Job]:
         """Take the first job, and as many of the next ones as may share its batch."""
         if not self._batches or len(queue) == 1 or not isinstance(queue[0].request, (Read, Swap)):
-            return [queue.popleft()]
+            first = queue.popleft()
+            # A task with many requests takes turns with the others.
+            queue.rotate(-sum(1 for _ in itertools.takewhile(lambda job: job.owner is first.owner, queue)))
+            return [first]
         jobs: list[Job] = []
         later: list[Job] = []
         swapped: set[str] = set()
