@@ -353,10 +353,12 @@ class Documents:
             if done:
                 entry: tuple[Seen, Body] = (seen, draft.body)
                 _remember(self._cache, key, entry)
-            # A renewal must not have to wait until this race is over. But the answer is older than the edits that join now.
-            late = (
-                self._board(key, mine, COMBINED_MAX - len(edits)) if draft.force and not done and not mine.done else []
-            )
+            late = []
+            if draft.force and not done and not mine.done:
+                # A task that was overtaken waits for its turn again, instead of racing against its own process.
+                yield Turn(key)
+                # A renewal must not have to wait until this race is over. But the answer is older than the edits that join now.
+                late = self._board(key, mine, COMBINED_MAX - len(edits))
             edits += late
             race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
             seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
