@@ -23,7 +23,7 @@ def history(token: int, *, restored: bool) -> list[dict[str, object]]:
     return recorder.events
 
 
-def test_records_may_go_back_by_a_restore_only() -> None:
+def test_records_may_lose_writes_by_a_restore_only() -> None:
     assert not check(history(9, restored=True))
     assert any("record 'key'" in objection for objection in check(history(9, restored=False)))
 

@@ -418,7 +418,7 @@ def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator)
 
 def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: pytest.MonkeyPatch) -> None:
     with plain() as coordinator:
-        monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_go_back"))
+        monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
         assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
         assert stepping(coordinator, str, key_lasts=DAY).run("b").state == "done"
         accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(

@@ -234,10 +234,10 @@ def test_new_timeline_is_dated_after_the_last_lost_write(primary: DurablePostgre
 @pytest.mark.parametrize(
     ("standby_names", "level", "expected"),
     [
-        ("", "off", "may_go_back"),
+        ("", "off", "may_lose_writes"),
         ("", "local", "durable"),
-        ("standby", "local", "may_go_back"),
-        ("standby", "remote_write", "may_go_back"),
+        ("standby", "local", "may_lose_writes"),
+        ("standby", "remote_write", "may_lose_writes"),
         ("standby", "remote_apply", "durable"),
     ],
 )
@@ -256,7 +256,7 @@ def test_promises_include_the_settings_of_the_role_and_the_database(
     target = url if scope.startswith("ROLE") else server.url
     server.run(target, f"ALTER {scope.format(url.rpartition('/')[2])} SET synchronous_commit = off")
     with opened(url) as store:
-        assert records(store) == "may_go_back"
+        assert records(store) == "may_lose_writes"
 
 
 @pytest.mark.parametrize(
@@ -307,8 +307,8 @@ def test_promises_follow_a_standby_that_becomes_synchronous(primary: DurablePost
 
         await_records("durable")
         with DurablePostgres(primary).running():
-            await_records("may_go_back")
+            await_records("may_lose_writes")
             with primary.setting("synchronous_standby_names", "*"):
                 await_records("durable")
-            await_records("may_go_back")
+            await_records("may_lose_writes")
         await_records("durable")

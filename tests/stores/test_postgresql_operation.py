@@ -162,7 +162,7 @@ def test_promises_ignore_a_backup_and_follow_the_settings(server: DurablePostgre
             job = tenure.job(coordinator, "mail")(lambda run: run.step("send", lambda key: None))
             assert job.run("a").state == "done"
             with server.setting("synchronous_commit", "off"):
-                eventually(lambda: coordinator.promises.records == "may_go_back", 30.0, "the promise is withdrawn")
+                eventually(lambda: coordinator.promises.records == "may_lose_writes", 30.0, "the promise is withdrawn")
             eventually(lambda: coordinator.promises.records == "durable", 30.0, "the promise is back")
 
 

@@ -58,12 +58,38 @@ Grants = Sequence[LeaseState] | None
 
 
 class Write(NamedTuple):
-    """One write of a record. ``value`` None deletes it. ``expected_version`` 0: it must not exist; None: any."""
+    """One write of a record.
+
+    Attributes:
+        value: None deletes the record.
+        expected_version: 0 if the record must not exist, or None for any version.
+        message: sent to all subscribers if the write succeeds. It is ASCII without spaces. See ``Backend.subscribe``.
+        purge: for a deletion without a lease. It leaves nothing behind for listings to read, and need not survive a crash. If the
+            key is created again, its versions are not guaranteed to exceed the earlier ones.
+    """
 
     key: bytes
     value: bytes | None
     lease: LeaseState | None
     expected_version: int | None
+    message: str = ""
+    purge: bool = False
+
+
+class Loss(NamedTuple):
+    """An event in which the backend may have lost confirmed writes. Times are seconds since 1970, by the server's clock.
+
+    Attributes:
+        since: writes from before this time have survived. 0 if that is unknown.
+        until: when the event happened.
+        first_version: records with a lower version were last written before the event.
+        copy: the data is a logical copy, so the original may still be in use elsewhere.
+    """
+
+    since: float
+    until: float
+    first_version: int
+    copy: bool = False
 
 
 class Feed(Protocol[T_co]):
@@ -94,6 +120,9 @@ class Backend(ABC):
         timeout_s: for verbs that give no timeout of their own.
         node_id: what people see of this process, where a verb names no other.
         alive: whether the backend can still answer.
+        carries_messages: ``subscribe`` and ``Write.message`` work, at least within this process.
+        lists_in_order: ``records`` returns the keys in ascending order.
+        limits_records: the records have little room, and ``records_used`` works.
 
     Args:
         io: the thread that belongs to this backend and ends with it, if there is one.
@@ -101,6 +130,9 @@ class Backend(ABC):
     """
 
     promises: Promises
+    carries_messages = False
+    lists_in_order = False
+    limits_records = False
 
     def __init__(
         self,
@@ -153,6 +185,38 @@ class Backend(ABC):
     @abstractmethod
     def history_began_ms(self, number: int) -> int:
         """See ``Coordinator.history_began``; in milliseconds."""
+
+    # What the job engine needs. The defaults suit a backend that lives in one process.
+
+    def server_wall(self) -> float | None:
+        """The server's wall clock in seconds since 1970, or None if it is not known. It makes no request, and any thread may call it."""
+        return None
+
+    def known_losses(self) -> tuple[Loss, ...] | None:
+        """The possible losses up to the last answer from the server, oldest first, or None if ``losses`` must find out.
+
+        It makes no request, and any thread may call it.
+        """
+        return ()
+
+    def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
+        """Find out the possible losses. The call raises Unavailable while the decision about the last event is still open."""
+        raise self._lacks("losses")
+
+    def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
+        """Call ``on_message`` with each ``Write.message``, or with an empty string if messages may have been missed.
+
+        This method, ``on_message`` and the returned function, which ends the subscription, all run on the I/O thread.
+        """
+        raise self._lacks("subscribe")
+
+    def hears_others(self) -> bool:
+        """Whether subscribers currently receive the messages of other processes, too."""
+        return False
+
+    def records_used(self, timeout_s: float) -> Call[float]:
+        """The share of the room for records that is in use, from 0 to 1."""
+        raise self._lacks("records_used")
 
     # Optional parts: see ``Promises``.
 

@@ -24,7 +24,7 @@ class Promises:
         candidates: strategic election works.
         raft_group: ``status``, ``members`` and ``transfer_leadership`` work.
         loss: whether tenure notices that the store lost data, as in a failover or a restore. Only then can it wait for forgotten holders.
-        records: ``"may_go_back"`` if a failover or a restart can undo a write that was confirmed. Then a finished job may run again.
+        records: ``"may_lose_writes"`` if a failover or a restart can undo a write that was confirmed. Then a finished job may run again.
         grace: seconds for which nothing is granted after a store lost data. An outage of this length ends all leases. 0: no such period.
         wakes: how a waiting caller learns that a name is free.
         fence_in_transaction: ``tenure.fencing.fence`` works.
@@ -42,7 +42,7 @@ class Promises:
     candidates: bool = False
     raft_group: bool = False
     loss: Literal["noticed", "unnoticed"] = "unnoticed"
-    records: Literal["durable", "may_go_back"] = "durable"
+    records: Literal["durable", "may_lose_writes"] = "durable"
     grace: float = 0.0
     wakes: Literal["push", "poll"] = "poll"
     fence_in_transaction: bool = False

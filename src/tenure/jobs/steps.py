@@ -147,7 +147,7 @@ class Steps:
         except UsageError as error:
             raise Halt("failed", f"step {name!r}: {error}") from None
         promises = job.ledger.coordinator.promises
-        if not lasts and promises.records == "may_go_back" and not job.options.accept_lost_writes:
+        if not lasts and promises.records == "may_lose_writes" and not job.options.accept_lost_writes:
             hint = "give the job options=tenure.JobOptions(accept_lost_writes=True), or give key_lasts if the service knows keys"
             raise Halt(
                 "failed", f"step {name!r} could happen twice, because {promises.store} may forget a write: {hint}"

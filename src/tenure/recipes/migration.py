@@ -148,7 +148,7 @@ class _Gate(ABC):
             if await applied():
                 return AlreadyApplied(id)
             needs_disk, promises = is_applied is None and not self._allow_ephemeral, self._coordinator.promises
-            if needs_disk and promises.records == "may_go_back":
+            if needs_disk and promises.records == "may_lose_writes":
                 raise UsageError(
                     f"{promises.store} may forget that {id!r} is done, in a restart or a failover",
                     "accept that it may run again (--allow-ephemeral, or allow_ephemeral=True), or give is_applied",

@@ -78,7 +78,7 @@ class StoreBackend(Backend):
             io.stop()
             raise
         super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
-        self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_go_back")
+        self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks)
         self.grace = Grace(self.documents, target.grace_s)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)

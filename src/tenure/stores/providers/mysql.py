@@ -119,7 +119,7 @@ class MysqlStore(Store):
             warnings.append("A crash of the server can lose leases unnoticed. Set innodb_flush_log_at_trx_commit=1.")
         if settings.get("wsrep_on") == "ON":
             warnings.append("This is a Galera cluster. Send all of tenure's connections to one node.")
-        return Promises("mysql", poll_interval=1.0, loss="noticed", records="may_go_back", warnings=tuple(warnings))
+        return Promises("mysql", poll_interval=1.0, loss="noticed", records="may_lose_writes", warnings=tuple(warnings))
 
     def setup(self) -> str:
         grants = [

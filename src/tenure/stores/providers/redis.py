@@ -69,7 +69,7 @@ def _promises(info: str) -> Promises:
         warnings.append(
             "A primary that is cut off keeps granting leases beside its successor. Set min-replicas-to-write to 1"
         )
-    return Promises("redis", loss="noticed", records="may_go_back", wakes="push", warnings=tuple(warnings))
+    return Promises("redis", loss="noticed", records="may_lose_writes", wakes="push", warnings=tuple(warnings))
 
 
 class RedisStore(Store):

@@ -56,7 +56,7 @@ def promises(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> P
     return Promises(
         "postgresql",
         loss="noticed",
-        records="may_go_back" if risks else "durable",
+        records="may_lose_writes" if risks else "durable",
         wakes="poll" if pooled else "push",
         fence_in_transaction=True,
         warnings=(_POOLED, *risks) if pooled else tuple(risks),
