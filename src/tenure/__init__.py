@@ -26,7 +26,6 @@ __all__ = [
     "ElectionOptions",
     "FencedError",
     "Indeterminate",
-    "JobOptions",
     "LeaderElector",
     "LeaderGroupElector",
     "LeaderLatch",
@@ -46,9 +45,9 @@ __all__ = [
     "job",
     "join",
     "leader_only",
-    "leader_scheduled",
     "local",
     "recipes",
+    "scheduled",
     "serve",
 ]
 
@@ -82,7 +81,7 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
-    from tenure.jobs import JobOptions, NotDone, job, leader_scheduled
+    from tenure.jobs import NotDone, job, scheduled
     from tenure.strategic.elector import StrategicLeaderElector
 else:
     __getattr__ = lazy.loader(
@@ -96,7 +95,7 @@ else:
             "core.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions leader_only current_lease assert_leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
-            "jobs": "job JobOptions NotDone leader_scheduled",
+            "jobs": "job NotDone scheduled",
             "strategic.elector": "StrategicLeaderElector",
         },
     )

@@ -32,6 +32,7 @@ __all__ = [
     "join",
     "join_or_connect",
     "local",
+    "scheduled",
     "serve",
 ]
 
@@ -48,7 +49,8 @@ if TYPE_CHECKING:
     from tenure.electors import AsyncLeaderLatch as LeaderLatch
     from tenure.electors.context import assert_leader_async as assert_leader
     from tenure.electors.context import extend_lease_async as extend_lease
-    from tenure.jobs.decorator import job_async as job
+    from tenure.jobs.decorators import job_async as job
+    from tenure.jobs.decorators import scheduled_async as scheduled
     from tenure.recipes import AsyncLimit as Limit
     from tenure.recipes import AsyncMigrationGate as MigrationGate
     from tenure.recipes import AsyncSupervisor as Supervisor
@@ -64,7 +66,7 @@ else:
             "core.lease": "Lease=AsyncLease",
             "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector LeaderLatch=AsyncLeaderLatch",
             "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
-            "jobs.decorator": "job=job_async",
+            "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
             "strategic": "StrategicLeaderElector=AsyncStrategicLeaderElector",
         },

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
 from tenure.core.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
-from tenure.core.jobs.verbs import AsyncJobs, Jobs
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.members import AsyncMembers, Members
@@ -17,6 +16,9 @@ from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
 from tenure.core.verbs import Backends, VerbsBase, awaited, iterated
 from tenure.core.watch import AsyncWatch, LeaseFeed, Watch
+
+if TYPE_CHECKING:
+    from tenure.jobs.admin import AsyncJobs, Jobs
 
 Self = TypeVar("Self", bound="Coordinator")
 W = TypeVar("W", Watch, AsyncWatch)
@@ -68,7 +70,10 @@ class Coordinator(CandidateVerbs):
 
     @property
     def jobs(self) -> Jobs:
-        """The jobs and schedules of all processes: see what ran when, pause one, answer a doubt."""
+        """The jobs and schedules of all processes: see what ran when, pause one, resolve a doubt."""
+        # The one import that goes upward. It is made on first use, so a program without jobs does not load them.
+        from tenure.jobs.admin import Jobs
+
         return Jobs(self)
 
     def acquire(
@@ -386,6 +391,8 @@ class AsyncCoordinator(AsyncCandidateVerbs):
     @property
     def jobs(self) -> AsyncJobs:
         """See ``Coordinator.jobs``."""
+        from tenure.jobs.admin import AsyncJobs
+
         return AsyncJobs(self)
 
     async def acquire(

@@ -129,6 +129,12 @@ class LeaseBase:
     def __copy__(self) -> LeaseBase:
         return self
 
+    def _fencing(self) -> LeaseBase | None:
+        """The grant whose token the backend checks for this lease. It differs only for the lease of a job's run, and is None once
+        that has ended.
+        """
+        return self
+
     def _lease_ms(self, lease_time: object) -> int:
         return self._state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
 

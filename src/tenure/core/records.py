@@ -7,7 +7,7 @@ from typing import Any
 
 from tenure.core import arguments
 from tenure.core.backend import Steps, Write
-from tenure.core.errors import FencedError, LossReason, UsageError, version_error
+from tenure.core.errors import FencedError, LossReason, UsageError, fenced_error, version_error
 from tenure.core.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.lease_state import LeaseState
 from tenure.core.values import Record
@@ -46,7 +46,9 @@ def _writer(lease: object) -> LeaseState | None:
     if lease._state.over() and lease._state.reason in (LossReason.EXPORTED, LossReason.PROCESS_FORKED):
         # The token is live, but another process has it.
         lease.check()
-    return lease._state
+    if (granted := lease._fencing()) is None:
+        raise fenced_error("the write", "", lease.name, lease.token)
+    return granted._state
 
 
 class Records(Verbs):

@@ -31,7 +31,8 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
             f"fence does not work on {promises.store}", "keep the leases in this database, or use fenced_sql"
         )
     # Names and namespaces have no quotes. A token of 0 makes the server abort the transaction of a holder that knows of its loss.
-    token = lease.token if lease.remaining() else 0
+    granted = lease._fencing()
+    token = granted.token if granted is not None and granted.remaining() else 0
     sql = f"SELECT tenure_fence('{lease.name}', {token}, '{promises.namespace}', {round(lease.lease_time * 1000)})"
     try:
         driver = _execute(connection, sql)

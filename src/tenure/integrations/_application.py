@@ -10,7 +10,8 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager
-from datetime import timedelta, tzinfo
+from dataclasses import replace
+from datetime import timezone, tzinfo
 from typing import Any, Protocol, TypeVar, overload
 
 from tenure._connect import awaitable
@@ -18,7 +19,6 @@ from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
-from tenure.core.jobs.times import CatchUp
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess
 from tenure.electors.blocking import LeaderElector
@@ -27,10 +27,8 @@ from tenure.electors.options import ElectionOptions
 from tenure.electors.tasks import AsyncLeaderElector
 from tenure.integrations._environment import Settings, connect_as_configured
 from tenure.integrations._leader import Leader, on_a_thread
-from tenure.jobs import decorator
-from tenure.jobs.decorator import DEFAULTS, AsyncJob, Job
-from tenure.jobs.options import JobOptions
-from tenure.jobs.schedule import UTC, AsyncSchedule, Schedule, leader_scheduled
+from tenure.jobs.decorators import AsyncJob, Job, decorator, is_async
+from tenure.jobs.definition import DEFAULT_ZONE, JobSettings, ScheduleSettings, takes
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -56,7 +54,6 @@ class Application(ABC):
         self._node_id = node_id
         self._names: list[str] = []
         self._jobs: list[Job | AsyncJob] = []
-        self._schedules: list[Callable[[], Schedule | AsyncSchedule]] = []
         self._leaders: dict[str, Leader] = {}
         self._runs = False
         self._in_use = PerProcess(threading.Lock)
@@ -67,7 +64,7 @@ class Application(ABC):
     def _settings(self) -> Settings: ...
 
     def _timezone(self) -> str | tzinfo:
-        return UTC
+        return timezone.utc
 
     def _around(self) -> AbstractContextManager[object]:
         """Surrounds each call of a plain function."""
@@ -80,19 +77,8 @@ class Application(ABC):
 
     # The decorators.
 
-    def job(
-        self,
-        name: str,
-        *,
-        every: float | timedelta | None = None,
-        cron: str | None = None,
-        timezone: str | tzinfo | None = None,
-        catch_up: CatchUp = "all",
-        each: Callable[..., Any] | None = None,
-        resources: Iterable[str] = (),
-        version: int = 1,
-        options: JobOptions = DEFAULTS,
-    ) -> JobDecorator:
+    @takes(JobSettings)
+    def job(self, name: str, settings: JobSettings) -> JobDecorator:
         """Make the function a job: whichever process is alive finishes each run. The arguments and errors are those of ``tenure.job``.
 
         A ``def`` runs on a thread, and becomes a ``Job``. An ``async def`` runs in the event loop, and becomes an ``AsyncJob``.
@@ -100,58 +86,36 @@ class Application(ABC):
         """
 
         def decorate(function: Any) -> Any:
-            awaited = is_async(function)
+            awaited, each = is_async(function), settings.each
             if is_async(each) and not awaited:
                 raise UsageError(f"job {name!r} is a def, but its each is an async def", "write both in the same way")
-            make: Any = decorator.job_async if awaited else decorator.job
-            made = make(
-                self.coordinator, name, every=every, cron=cron, timezone=timezone or self._timezone(), catch_up=catch_up,
-                each=self._pages(each, awaited) if callable(each) else each, resources=resources, version=version, options=options,
-            )(self._wrapped(function))  # fmt: skip
-            self._declare(name)
-            self._jobs.append(made)
-            return made
+            return self._add(name, replace(settings, each=self._pages(each, awaited) if callable(each) else each), function)
 
         _check_name(name, "job")
         return decorate
 
-    def scheduled(
-        self,
-        name: str,
-        *,
-        every: float | timedelta | None = None,
-        cron: str | None = None,
-        timezone: str | tzinfo | None = None,
-        jitter: float | timedelta = 0.0,
-        catch_up: CatchUp = "latest",
-        lease_time: Seconds = RENEWED_LEASE_S,
-    ) -> Callable[[F], F]:
-        """Call ``function(due)`` at its times, each time in at most one process. The function stays as it is, so a test can call it.
+    @takes(ScheduleSettings)
+    def scheduled(self, name: str, settings: ScheduleSettings) -> Callable[[F], F]:
+        """Call ``function(due)`` on a schedule, each time in at most one process. The function stays as it is, so a test can call it.
 
-        The arguments and errors are those of ``tenure.leader_scheduled``. ``timezone`` is UTC by default, or Django's ``TIME_ZONE``.
-
-        Args:
-            lease_time: seconds until another process goes on after a machine died. The lease is renewed while the function runs.
+        The arguments and errors are those of ``tenure.scheduled``. ``timezone`` is UTC by default, or Django's ``TIME_ZONE``.
         """
 
         def decorate(function: F) -> F:
-            kind: Any = AsyncLeaderElector if is_async(function) else LeaderElector
-            elector, zone = kind(self.coordinator, self._options(lease_time)), timezone or self._timezone()
-
-            def make() -> Any:
-                schedule: Any = leader_scheduled(
-                    elector, name, every=every, cron=cron, timezone=zone, jitter=jitter, catch_up=catch_up
-                )
-                return schedule(self._wrapped(function))
-
-            # A bad argument is reported here. Each start makes a schedule of its own.
-            make()
-            self._declare(name)
-            self._schedules.append(make)
+            self._add(name, settings, function)
             return function
 
         _check_name(name, "scheduled")
         return decorate
+
+    def _add(self, name: str, settings: JobSettings | ScheduleSettings, function: Callable[..., object]) -> Job | AsyncJob:
+        if settings.timezone is DEFAULT_ZONE:
+            settings = replace(settings, timezone=self._timezone())
+        kind: Any = AsyncJob if is_async(function) else Job
+        made: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
+        self._declare(name)
+        self._jobs.append(made)
+        return made
 
     def leader(self, name: str, *, lease_time: Seconds = RENEWED_LEASE_S) -> Callable[[F], F]:
         """Run the function in the one process that leads ``name``. The function stays as it is, so a test can call it.
@@ -261,7 +225,7 @@ class Application(ABC):
     @contextlib.asynccontextmanager
     async def _working(self) -> AsyncIterator[None]:
         """Do all work during the block. At its end, nothing new begins, leaders stop, and what runs may finish."""
-        things: list[Any] = [*self._jobs, *(make() for make in self._schedules)]
+        things: list[Any] = list(self._jobs)
         leading: list[asyncio.Task[None]] = []
         self._runs = True
         try:
@@ -282,11 +246,6 @@ class Application(ABC):
             for job in self._jobs:
                 job._renew()
             self._runs = False
-
-
-def is_async(function: object) -> bool:
-    """Also for a partial, and for an object with an ``async def __call__``."""
-    return callable(function) and any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
 
 
 def _check_name(name: object, kind: str) -> None:

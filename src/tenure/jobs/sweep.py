@@ -1,65 +1,146 @@
-"""Forgets runs that ended long ago, and the verdicts on their steps."""
+"""Housekeeping: deletes what is older than a job's retention, repairs its queue, and moves delayed runs into the queue."""
 
 from __future__ import annotations
 
+import contextlib
 import math
-from typing import Final
+from typing import Final, NamedTuple
 
 from tenure.core.errors import VersionConflictError
-from tenure.core.jobs.runs import Marker, Suspect, Swept, Verdict, decode
-from tenure.core.jobs.schedules import RUNS_KEPT
-from tenure.core.jobs.times import Plan
-from tenure.core.runtime.steps import settled
-from tenure.jobs.claim import Definition
-from tenure.jobs.options import seconds
+from tenure.jobs import states
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import HISTORY_LENGTH, Cursor, RunRecord, Swept
+from tenure.jobs.storage import SOON_S, JobStorage, slot
 
-SWEEPS_PER_KEEP: Final = 24
-
-
-def sweep_pause(job: Definition, plan: Plan | None) -> float:
-    """Seconds between two sweeps. Frequent times would leave many records in a part of ``keep``."""
-    frequent = RUNS_KEPT * plan.every_ms / 1000 if plan and plan.every_ms else math.inf
-    return max(min(seconds(job.options.keep) / SWEEPS_PER_KEEP, frequent), job.poll)
+SWEEPS_PER_RETENTION: Final = 24
+SWEEP_MIN_S: Final = 1.0
+# On a backend with little room, a job keeps the details of so many finished runs. The older ones go to the archive.
+DETAILS_KEPT: Final = 1000
+ARCHIVE_AFTER_ATTEMPTS: Final = 500
+# A loop's items are certainly in a listing that begins this long after the loop has ended.
+SETTLED_S: Final = 5.0
 
 
-async def take_turn(job: Definition, pause: float) -> bool:
-    """Whether this process should sweep now. A record holds the time of the last sweep, so short scripts take their turns, too."""
-    ledger, key = job.ledger, f"job/swept/{job.ledger.name}"
-    last, now = await ledger.get(key), ledger.now()
-    if last is not None and abs(now - decode(Swept, key, last.value).at) < pause:
-        return False
-    try:
-        await ledger.write(key, Swept(now), expected_version=last.version if last else 0)
-    except VersionConflictError:
-        return False
-    return True
+def interval(job: Definition) -> float:
+    """Seconds between two sweeps. A frequent schedule would leave many runs within a fraction of the retention."""
+    frequent = HISTORY_LENGTH * job.plan.every_ms / 1000 if job.plan and job.plan.every_ms else math.inf
+    return max(min(job.retention / SWEEPS_PER_RETENTION, frequent), SWEEP_MIN_S)
 
 
-async def sweep(job: Definition) -> None:
-    """Delete what is older than ``keep``, unless an open run needs it. Of scheduled runs, keep the newest instead."""
-    ledger = job.ledger
-    before = ledger.now() - seconds(job.options.keep)
-    # Listed before the open runs: whatever run needs one of these exists by then.
-    markers = [marker for _, marker in await ledger.all(Marker, ledger.prefix("done"))]
-    verdicts = await ledger.all(Verdict, ledger.prefix("verdict"))
-    # Twice: a loop may set an item aside and end during one listing.
-    runs = [*await ledger.open_runs(), *await ledger.open_runs()] if markers or verdicts else []
-    births, ids = {run.birth for run in runs}, {run.id for run in runs}
-    scheduled = sorted(
-        (each for each in markers if each.due_ms is not None and each.parent is None), key=lambda each: each.due_ms or 0
-    )
-    others = [each for each in markers if (each.due_ms is None or each.parent is not None) and each.at < before]
-    for marker in (*scheduled[:-RUNS_KEPT], *others):
+def is_crowded(storage: JobStorage, attempts: int) -> bool:
+    """Whether a worker that has made so many attempts since its last sweep should sweep early."""
+    return storage.backend.limits_records and attempts >= ARCHIVE_AFTER_ATTEMPTS
+
+
+async def next_turn(job: Definition, storage: JobStorage) -> float:
+    """When the next sweep is due. A new job has nothing to sweep yet."""
+    now = storage.earliest()
+    if (last := await storage.read(Swept, job.name)) is None:
+        await storage.write(job.name, last := Swept(now))
+    return min(last.at, now) + interval(job)
+
+
+async def sweep_if_due(job: Definition, storage: JobStorage, *, early: bool = False) -> None:
+    """Sweep, unless another process has done so lately. A record holds the time of the last sweep, so short scripts take turns too."""
+    last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
+    if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
+        last.at = now
+        if await storage.write(job.name, last):
+            await sweep(job, storage)
+
+
+async def sweep(job: Definition, storage: JobStorage) -> None:
+    """Both the worker's clock and the server's must say that something is old enough."""
+    began = storage.earliest()
+    before = began - job.retention
+    found = await _survey(job, storage, before)
+    # An item's run is deleted only after its loop's: see ``_verify_origin``.
+    loops = set(found.loops)
+    for run, archives in sorted(found.unwanted, key=lambda each: each[0].parent is not None):
         if job.stopping.is_set():
             return
-        if marker.birth not in births and marker.id not in ids:
-            async with ledger.holding(marker.id) as lease:
-                # Another process may have swept it, and the id may have run again.
-                if lease is not None and await ledger.marker(marker.id) == marker:
-                    await settled(ledger.records.delete(ledger.key("done", marker.id), lease=lease))
-    for key, verdict in verdicts:
-        if verdict.at < before and key.split("/")[3] not in births and not job.stopping.is_set():
-            await settled(ledger.records.delete(key))
-    for key, suspect in await ledger.all(Suspect, ledger.prefix("twice")):
-        if suspect.listed < before:
-            await settled(ledger.records.delete(key))
+        assert run.ended is not None
+        unsettled = run.items_split and (run.instance in found.open_instances or run.ended > began - SETTLED_S)
+        if unsettled or (run.parent is not None and run.instance in loops):
+            continue
+        if archives:
+            await storage.archive(run)
+        if await storage.discard(run) and run.parent is None:
+            loops.discard(run.instance)
+    await _repair_entries(job, storage, found.entries)
+    await storage.expire_resolutions(job.name, before, found.open_instances)
+    for duplicate in await storage.duplicates(job.name):
+        if duplicate.listed < before:
+            await storage.delete_duplicate(duplicate)
+    if storage.backend.limits_records:
+        await storage.expire_archive(job.name, before)
+
+
+class _Survey(NamedTuple):
+    """One pass over a job's runs.
+
+    Attributes:
+        unwanted: the finished runs to delete, each with whether the archive must remember it.
+        loops: the instances of the loops that have split items off.
+        entries: the ids of the open runs, by the keys of their entries.
+    """
+
+    unwanted: list[tuple[RunRecord, bool]]
+    loops: set[str]
+    open_instances: set[str]
+    entries: dict[str, str]
+
+
+async def _survey(job: Definition, storage: JobStorage, before: float) -> _Survey:
+    found = _Survey([], set(), set(), {})
+    scheduled: list[RunRecord] = []
+    recent: list[RunRecord] = []
+    # Read first, so that the cursor has certainly passed the runs that are deleted.
+    cursor = await storage.read(Cursor, job.name) or Cursor()
+    async for run in storage.runs(job.name):
+        if run.items_split:
+            found.loops.add(run.instance)
+        if run.ended is None:
+            found.open_instances.add(run.instance)
+            found.entries[run.entry or ""] = run.id
+        elif run.due_ms is not None and run.parent is None:
+            passed = run.due_ms <= (cursor.followed_ms if run.requested else cursor.last_ms)
+            scheduled += [run] if run.id != cursor.newest and passed else []
+        elif run.ended < before:
+            found.unwanted.append((run, False))
+        elif storage.backend.limits_records:
+            recent.append(run)
+    scheduled.sort(key=lambda run: run.due_ms or 0)
+    recent.sort(key=lambda run: run.ended or 0.0)
+    found.unwanted.extend((run, False) for run in scheduled[: -(HISTORY_LENGTH - 1)])
+    found.unwanted.extend((run, run.parent is None) for run in recent[:-DETAILS_KEPT])
+    return found
+
+
+async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str, str]) -> None:
+    """Delete the entries that no run names, and write those that are missing. Only crashes and lost writes leave either."""
+    listed = {entry.key: entry.run.id for entry in await storage.open_entries(job.name)}
+    for key in listed.keys() ^ named.keys():
+        run = await storage.peek(job.name, slot(listed.get(key) or named[key]))
+        if run is not None and run.entry == key:
+            if key not in listed:
+                await storage.write_entry(run)
+        elif key in listed:
+            await storage.drop_entry(key, run)
+
+
+async def promote(storage: JobStorage) -> None:
+    """Move the entries of runs that will be due soon to the queue. Any worker does this for all jobs."""
+    horizon = storage.now() + SOON_S - 1.0
+    async for entries, _ in storage.later():
+        for entry in entries:
+            if (entry.run.wake_at or 0.0) > horizon:
+                continue
+            run = await storage.load(entry.run.job, slot(entry.run.id))
+            if run is None or run.entry != entry.key:
+                await storage.drop_entry(entry.key, run)
+            else:
+                with contextlib.suppress(VersionConflictError):
+                    await storage.apply(run, states.requeued(run))
+        if entries and storage.is_beyond(entries[-1].key, horizon):
+            return

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import itertools
-import math
-import threading
 from collections.abc import Coroutine, Iterator
-from dataclasses import replace
 from typing import Any, Final, Literal, TypeVar
 
 from tenure.core.arguments import Seconds
 from tenure.core.errors import UsageError
-from tenure.core.jobs.ledger import Ledger
-from tenure.core.jobs.runs import RunState
 from tenure.core.limits import WAIT_MAX_S
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs.decorator import AsyncJob, Job
-from tenure.jobs.options import seconds
+from tenure.jobs.client import Client
+from tenure.jobs.decorators import AsyncJob, Job, definition_of
+from tenure.jobs.definition import seconds
+from tenure.jobs.status import RunState
+from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing._fake_coordinator import FakeCoordinator
 
 T = TypeVar("T")
@@ -76,7 +73,7 @@ class JobDriver:
     application defines, without its servers. An asyncio job runs on a loop of the driver, so call the driver from a plain test.
 
     Args:
-        crash: ends one try as a kill would. The driver then goes on as the next process.
+        crash: ends one attempt as a kill would. The driver then continues as the next worker.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -89,59 +86,41 @@ class JobDriver:
     def __init__(self, job: Job | AsyncJob, crash: Crash | None = None) -> None:
         if not isinstance(job, (Job, AsyncJob)):
             raise UsageError(f"the job is {type(job).__name__}", "give what tenure.job has made of your function")
-        own = job._ledger.coordinator.blocking
+        original = definition_of(job)
+        own = original.storage.coordinator.blocking
         with contextlib.ExitStack() as stack:
             self.coordinator = own if isinstance(own, FakeCoordinator) else stack.enter_context(FakeCoordinator())
             self._loop = (
                 None if isinstance(job, Job) else stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             )
-            ledger = Ledger(self.coordinator if self._loop is None else self.coordinator.aio, job.name)
-            definition = replace(job._job, ledger=ledger, stopping=threading.Event())
+            self._job = original.copy(self.coordinator if self._loop is None else self.coordinator.aio)
             if crash is not None:
-                definition.probe = crash._reach
-            self._job = type(job)(definition, copy.copy(job._plan), ())
-            if self._job._times is not None:
-                self._job._times.begin()
-            self._do(self._job._follow_times())
+                self._job.probe = crash._reach
+            self._client, self._worker = Client(self._job), InlineWorker(self._job)
+            stack.callback(self._worker.stop)
+            self._do(self._worker.start())
             self._stack = stack.pop_all()
 
     def run(self, id: str, *args: object) -> RunState:
         """Submit a run, work until nothing is ready, and return the run's state."""
-        run = self._job._new_run(id, args)
-        self._do(self._job._submit(run))
+        self._do(self._client.submit(id, args))
         self.advance(0)
-        return self._do(self._job._state_of(run))
+        return self.coordinator.jobs.run(self._job.name, id)
 
     def advance(self, duration: Seconds) -> None:
-        """Let time pass. Each of the job's times gets its run, and each waiting run goes on when it is due. 0: only do what is ready."""
-        job, clock = self._job, self.coordinator.clock
+        """Let time pass. Each scheduled time gets its run, and each waiting run continues when it is due. 0: only do what is ready."""
+        clock = self.coordinator.clock
         end = clock.now() + seconds(duration)
         while True:
             try:
-                self._do(self._work())
+                next_at = self._do(self._worker.work())
             except _Crashed:
                 # Its leases are being released.
                 clock.advance(0)
                 continue
             if (left := end - clock.now()) < 0.0005:
                 return
-            now = job._ledger.now()
-            to_next_time = math.inf if job._plan is None else job._plan.left_ms(round(now * 1000)) / 1000
-            clock.advance(min(left, WAIT_MAX_S, max(0.001, min(job._finder.next_at - now, to_next_time))))
-
-    async def _work(self) -> None:
-        job, ledger, before = self._job, self._job._ledger, None
-        while True:
-            await job._follow_times()
-            await job._finder.look(now=True)
-            found = {key: record async for key, record in ledger.rows(ledger.records.list(ledger.prefix("open")))}
-            if found == before:
-                break
-            before = found
-            while await job._work_on_next():
-                pass
-        if job._sweep_is_due():
-            await job._sweep()
+            clock.advance(min(left, WAIT_MAX_S, max(0.001, next_at - self._job.storage.now())))
 
     def _do(self, steps: Coroutine[Any, Any, T]) -> T:
         return without_loop(steps) if self._loop is None else self._loop.run_until_complete(steps)

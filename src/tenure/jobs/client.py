@@ -1,0 +1,120 @@
+"""What a process does for a job without serving it: submit a run, or make one attempt in the caller's own thread or task."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.electors.context import AnyLease
+from tenure.jobs import status, sweep
+from tenure.jobs.claim import Claim, owner_of
+from tenure.jobs.codec import NewerFormat, as_json, encode
+from tenure.jobs.definition import Definition
+from tenure.jobs.executor import attempt, holding, why_not
+from tenure.jobs.records import Owner, Registration, RunRecord
+from tenure.jobs.status import RunState
+from tenure.jobs.storage import ID_MAX_CHARACTERS, run_lease_name, slot
+
+ARGUMENTS_MAX_BYTES: Final = 16_384
+# A caller is not notified, so it polls for a pause this often.
+CONTROLS_AGE_S: Final = 0.5
+HISTORY_S: Final = 2.0
+
+
+class Caller:
+    """The ``Worker`` for one attempt under a lease of its own, which advertises no job. The end of that lease clears the claim."""
+
+    controls_age_s = CONTROLS_AGE_S
+
+    def __init__(self, lease: AnyLease) -> None:
+        self.lease = lease
+
+    def is_alive(self, owner: Owner) -> bool | None:
+        return None
+
+    def began(self, claim: Claim) -> None:
+        pass
+
+    def ended(self, claim: Claim) -> None:
+        pass
+
+
+class Client:
+    """Any thread or task may use it."""
+
+    def __init__(self, job: Definition) -> None:
+        self._job, self._storage = job, job.storage
+        self._registered = False
+        # Pollers submit the same ids again and again. Then it is cheaper to read first.
+        self._expects_duplicates = False
+        self._history_at = self._sweep_at = -math.inf
+        self._attempts = 0
+
+    async def _new_run(self, id: str, args: Sequence[object]) -> RunRecord:
+        job, storage = self._job, self._storage
+        if job.single_attempt:
+            raise UsageError(f"{job.name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now")
+        slot(id)
+        if len(id) > ID_MAX_CHARACTERS:
+            raise UsageError(f"the id has {len(id)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
+        checked = as_json(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+        if not self._registered:
+            with contextlib.suppress(NewerFormat):
+                # Only a worker announces a schedule, because only a worker follows it.
+                if await storage.read(Registration, job.name) is None:
+                    await storage.write(job.name, Registration(job.name, "job", version=job.version))
+            self._registered = True
+        run = job.new_run(id)
+        run.args = checked
+        return run
+
+    async def submit(self, id: str, args: Sequence[object]) -> bool:
+        return await self._create(await self._new_run(id, args))
+
+    async def _create(self, run: RunRecord) -> bool:
+        storage = self._storage
+        if self._expects_duplicates and await status.read_run(storage, run.job, run.id) is not None:
+            return False
+        try:
+            await storage.check_room(2 * len(encode(run)))
+        except CoordinationError:
+            if await status.read_run(storage, run.job, run.id) is None:
+                raise
+            return False
+        created = await storage.create(run, notify=run.owner is None)
+        self._expects_duplicates = not created
+        return created
+
+    async def run(self, id: str, args: Sequence[object]) -> RunState:
+        """Submit a run and make one attempt of it, if it is free and due."""
+        job, storage, new = self._job, self._storage, await self._new_run(id, args)
+        await storage.refresh_controls()
+        async with (
+            holding(job, [run_lease_name(job.name, id)], 0.0) as own,
+            holding(job, job.resources if own else (), 0.0) as resources,
+        ):
+            caller = Caller(own[0]) if own and resources is not None else None
+            if caller and not storage.control(job.name).holds_back(job.version):
+                # It is reserved from the start, so that no worker takes it away.
+                new.owner = owner_of(caller.lease)
+            if not await self._create(new):
+                await storage.wake_if_resolved(job.name, id)
+            if caller and (run := await storage.load(job.name, slot(id))) and not await why_not(job, caller, run):
+                await attempt(job, caller, run, resources or ())
+        with contextlib.suppress(CoordinationError):
+            await self._tidy()
+        return await status.read_run(storage, job.name, id) or status.run_state(new)
+
+    async def _tidy(self) -> None:
+        """Do now and then what a worker would do, because a job that only runs in scripts has none."""
+        job, storage, now = self._job, self._storage, self._storage.monotonic()
+        self._attempts += 1
+        if now >= self._history_at:
+            self._history_at = now + HISTORY_S
+            await storage.record_history(job.name)
+        if (crowded := sweep.is_crowded(storage, self._attempts)) or now >= self._sweep_at:
+            self._sweep_at, self._attempts = now + sweep.interval(job), 0
+            await sweep.sweep_if_due(job, storage, early=crowded)

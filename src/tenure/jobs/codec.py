@@ -1,0 +1,155 @@
+"""Converts job records to JSON and back.
+
+A record keeps the fields that it does not know, so a release can add a field without an older worker erasing it. Each kind of record
+has its own format number, which is raised only for changes that an older worker would misread.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+import types
+import typing
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, Literal, TypeVar
+
+from tenure.core.errors import UsageError
+
+# Development versions wrote format 1, with other keys and fields.
+OLDEST_FORMAT: Final = 2
+_NOT_STORED: Final = {"stored": False}
+_REQUIRED: Final = object()
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
+
+
+class Unreadable(UsageError):
+    """A record below ``job/`` that this release cannot interpret."""
+
+
+class NewerFormat(Unreadable):
+    """A record that a later release has written."""
+
+
+def not_stored(default: Any) -> Any:
+    """Declare a field that exists only in memory."""
+    return field(default=default, kw_only=True, compare=False, metadata=_NOT_STORED)
+
+
+@dataclass
+class Part:
+    """A JSON object within a record. ``unknown`` holds the fields that a later release has added."""
+
+    unknown: dict[str, Any] | None = not_stored(None)
+
+
+@dataclass
+class Stored(Part):
+    """A whole record. ``revision`` is the version at which it was read or last written, or 0 if it does not exist yet."""
+
+    FORMAT: ClassVar[int] = OLDEST_FORMAT
+    revision: int = not_stored(0)
+
+
+S = TypeVar("S", bound=Stored)
+_Load = Callable[[Any], Any]
+
+
+def encode(record: Stored) -> bytes:
+    return json.dumps({"format": record.FORMAT, **_fields_of(record)}, separators=(",", ":"), default=_fields_of).encode()
+
+
+def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
+    """Raises Unreadable, or NewerFormat for a record of a later release."""
+    try:
+        found = json.loads(data)
+        number = found.pop("format")
+        if OLDEST_FORMAT <= number <= kind.FORMAT:
+            record: S = _load_part(kind, found)
+            record.revision = revision
+            return record
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        raise Unreadable(
+            f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
+        ) from None
+    if number > kind.FORMAT:
+        raise NewerFormat(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
+    raise Unreadable(
+        f"the record {key!r} has format {number} of a development version of tenure, which this release cannot read",
+        "finish the open runs with that version, then delete the records whose keys start with job/ or schedule",
+    )
+
+
+def as_json(value: object, what: str, max_bytes: int) -> Any:
+    """Return ``value`` as a later attempt would read it. Raises UsageError if it is not JSON, or too large."""
+    try:
+        text = _ENCODER.encode(value)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(
+            f"{what} cannot be serialized as JSON: {error}", "use strings, finite numbers, lists and dicts"
+        ) from None
+    if len(text) > max_bytes:
+        raise UsageError(
+            f"{what} takes {len(text)} bytes as JSON, and the limit is {max_bytes}", "store an id instead of the data"
+        )
+    return json.loads(text)
+
+
+def _fields_of(part: Part) -> dict[str, Any]:
+    """The fields that differ from their defaults."""
+    values = vars(part)
+    found = {name: values[name] for name, default in _defaults(type(part)) if values[name] != default}
+    return {**part.unknown, **found} if part.unknown else found
+
+
+@functools.cache
+def _defaults(kind: Any) -> list[tuple[str, object]]:
+    def default(each: dataclasses.Field[Any]) -> object:
+        if each.default_factory is not dataclasses.MISSING:
+            return each.default_factory()
+        return _REQUIRED if each.default is dataclasses.MISSING else each.default
+
+    return [(each.name, default(each)) for each in dataclasses.fields(kind) if each.metadata.get("stored", True)]
+
+
+@functools.cache
+def _loaders(kind: Any) -> dict[str, _Load]:
+    hints = typing.get_type_hints(kind)
+    return {name: _loader(hints[name]) for name, _ in _defaults(kind)}
+
+
+def _load_part(kind: Any, found: dict[str, Any]) -> Any:
+    loaders = _loaders(kind)
+    part = kind(**{name: loaders[name](value) for name, value in found.items() if name in loaders})
+    if not loaders.keys() >= found.keys():
+        part.unknown = {name: value for name, value in found.items() if name not in loaders}
+    return part
+
+
+def _loader(hint: Any) -> _Load:
+    """Return a function that converts a JSON value to this type, or raises TypeError."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if hint is Any:
+        return lambda value: value
+    if origin is list:
+        item = _loader(arguments[0])
+        return lambda value: [item(each) for each in _checked((list,), value)]
+    if origin is dict:
+        entry = _loader(arguments[1])
+        return lambda value: {name: entry(each) for name, each in value.items()}
+    if origin is Literal:
+        return lambda value: arguments[arguments.index(value)]
+    options = arguments if origin in (typing.Union, types.UnionType) else (hint,)
+    if len(options) == 2 and options[1] is type(None):
+        present = _loader(options[0])
+        return lambda value: None if value is None else present(value)
+    if dataclasses.is_dataclass(hint):
+        return functools.partial(_load_part, hint)
+    return functools.partial(_checked, (*options, int) if float in options else options)
+
+
+def _checked(allowed: tuple[type, ...], value: Any) -> Any:
+    if type(value) not in allowed or (type(value) is float and not -1e18 < value < 1e18):
+        raise TypeError(value)
+    return value

@@ -1,0 +1,371 @@
+"""``tenure.job`` and ``tenure.scheduled``: work that is done by whichever process is alive."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Final, Protocol, TypeVar, overload
+
+from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.errors import UsageError
+from tenure.core.runtime.forks import this_process
+from tenure.core.runtime.io_thread import on_io_thread
+from tenure.core.runtime.steps import without_loop
+from tenure.core.runtime.thread_pool import ThreadPool
+from tenure.electors import context
+from tenure.jobs.client import Client
+from tenure.jobs.definition import Definition, JobSettings, ScheduleSettings, takes
+from tenure.jobs.worker.dispatcher import serve
+from tenure.jobs.worker.served import Runner, Served
+from tenure.jobs.status import RunState
+from tenure.jobs.storage import JobStorage, is_run_lease_of
+from tenure.jobs.times import ms_of
+
+AnyCoordinator = Coordinator | AsyncCoordinator
+J = TypeVar("J", "Job", "AsyncJob")
+
+# After its runs have ended, ``close`` waits this long for the worker to sign off.
+SIGN_OFF_S: Final = 2.0
+
+
+@takes(JobSettings)
+def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Callable[[Callable[..., object]], Job]:
+    """Make the decorated function a job. Each of its runs is finished by one of the processes that have started the job.
+
+    The function receives ``(run, item)`` with ``each``, and otherwise ``(run, *args)``. It is called again after an error or a kill, so
+    put each effect that must not be repeated into ``run.step``. Durations are seconds or a ``timedelta``.
+
+    Args:
+        name: 1 to 100 characters of ``A-Z a-z 0-9 _ - : .``, beginning with a letter or digit.
+        every, cron, timezone, catch_up: its schedule, as for ``tenure.scheduled``. Without one, it runs what you ``submit``. The runs
+            of a scheduled job hold the job's name, so two never run concurrently.
+        each: makes a run a loop. ``each(run, after)`` returns the next page of items above ``after``, in ascending order. ``after`` is
+            None at first, and an empty page ends the run. Items are integers or strings. An item that does not finish is split off into
+            its own run.
+        resources: names that each run holds while it works. Jobs that share one never work at the same time.
+        version: raise it when the steps change. A worker leaves a run alone that a higher version has touched.
+        max_attempts: a run fails after this many attempts without progress. A finished step or item is progress.
+        backoff: the first and the longest delay between attempts. It doubles each time, less a random part of up to half.
+        retention: how long the id of a finished run is remembered. After that it can run again. Of scheduled runs, the newest 20 are kept.
+        concurrency: how many runs of the job one process executes concurrently. It is 1 for a job with a schedule or ``resources``.
+        lease_time: how long the runs of a frozen or unreachable worker wait until another takes over. The lease is renewed.
+        accept_lost_writes: allow steps without ``key_ttl`` where the store may lose confirmed writes. They can then happen twice.
+
+    Raises:
+        UsageError: a bad argument, or a function of the wrong kind.
+
+    >>> import tenure
+    >>> with tenure.local() as coordinator:
+    ...     @tenure.job(coordinator, "welcome")
+    ...     def welcome(run, address):
+    ...         run.step("mail", lambda key: print("mail to", address))
+    ...     welcome.run("user-17", "ada@example.com").state
+    ...     welcome.run("user-17", "ada@example.com").state
+    mail to ada@example.com
+    'done'
+    'done'
+    """
+    return decorator(Job, coordinator, name, settings)
+
+
+@takes(JobSettings)
+def job_async(
+    coordinator: AnyCoordinator, name: str, settings: JobSettings
+) -> Callable[[Callable[..., Awaitable[object]]], AsyncJob]:
+    """``tenure.job`` for a coroutine function. ``each``, and a step's ``do`` and ``lookup``, return awaitables."""
+    return decorator(AsyncJob, coordinator, name, settings)
+
+
+class ScheduleDecorator(Protocol):
+    # The two overlap, because a coroutine is an object, too.
+    @overload
+    def __call__(self, function: Callable[[datetime], Coroutine[Any, Any, object]], /) -> AsyncJob: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, function: Callable[[datetime], object], /) -> Job: ...
+
+
+@takes(ScheduleSettings)
+def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings) -> ScheduleDecorator:
+    """Call the decorated function on a schedule, each time in one of the processes that have started it.
+
+    This is a job with a single attempt. No scheduled time starts twice: if the function raises or its process dies, the run has failed,
+    and the next time runs as usual. The function receives the time that it runs for, as a ``datetime`` in ``timezone``, and holds the
+    lease on ``name``. An ``async def`` becomes an ``AsyncJob``, and is cancelled if that lease is lost.
+
+    Args:
+        name: as for ``tenure.job``.
+        every: seconds or a ``timedelta``, from 0.1 s to 366 days. The times are its multiples since 1970, in UTC.
+        cron: five fields or a name like ``@daily``, in ``timezone``. Pass either ``every`` or ``cron``.
+        timezone: such as ``"Europe/Berlin"``. If daylight saving time skips a time, the function runs right after the change. A daily
+            time that occurs twice runs only the first time.
+        catch_up: what happens to times that were missed, because no worker was running, the store was unavailable, or the previous run
+            took longer. ``"latest"``: one run, for the newest of them. ``"all"``: one for each, oldest first. ``"none"``: no run.
+        jitter: each process waits a random part of this long, up to a day, before it starts a run.
+        lease_time: as for ``tenure.job``.
+
+    Raises:
+        UsageError: a bad argument.
+
+    >>> import tenure
+    >>> with tenure.local() as coordinator:
+    ...     @tenure.scheduled(coordinator, "report", every=3600)
+    ...     def report(due):
+    ...         print("report of", due)
+    ...     with report:
+    ...         pass  # The program continues, and the schedule runs beside it.
+    """
+    blocking, awaited = decorator(Job, coordinator, name, settings), decorator(AsyncJob, coordinator, name, settings)
+    either: Any = lambda function: (awaited if is_async(function) else blocking)(function)  # noqa: E731
+    decorate: ScheduleDecorator = either
+    return decorate
+
+
+@takes(ScheduleSettings)
+def scheduled_async(
+    coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
+) -> Callable[[Callable[[datetime], Awaitable[object]]], AsyncJob]:
+    """``tenure.scheduled`` for any function that returns an awaitable."""
+    return decorator(AsyncJob, coordinator, name, settings)
+
+
+def is_async(function: object) -> bool:
+    """Also for a partial, and for an object with an ``async def __call__``."""
+    return callable(function) and any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
+
+
+def decorator(
+    kind: type[J], coordinator: object, name: str, settings: JobSettings | ScheduleSettings
+) -> Callable[[Callable[..., Any]], J]:
+    if not isinstance(coordinator, (Coordinator, AsyncCoordinator)):
+        raise UsageError(
+            f"the first argument must be a coordinator, got {type(coordinator).__name__}", "pass what tenure.connect returns"
+        )
+    definition = Definition.of(JobStorage(coordinator.blocking if kind is Job else coordinator.aio), name, settings)
+
+    def decorate(function: Callable[..., Any]) -> J:
+        if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise UsageError(f"job {name!r} needs a function that does its work when it is called", "for a loop, pass each=")
+        if kind is Job and any(map(is_async, (function, definition.each))):
+            raise UsageError(f"job {name!r} was given a coroutine function", "use tenure.aio.job for it")
+        plain = inspect.isfunction(function) and not any(map(_may_await, (function, inspect.unwrap(function))))
+        if kind is AsyncJob and plain:
+            raise UsageError(f"job {name!r} was given a plain function", "write it as async def, or use tenure.job")
+        return kind(replace(definition.copy(), function=function))
+
+    return decorate
+
+
+def _may_await(function: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(function) or function.__name__ == "<lambda>"
+
+
+class _Threads:
+    """The ``Runner`` of a blocking job."""
+
+    alive = True
+
+    def __init__(self, job: Definition) -> None:
+        self.pool = ThreadPool(f"tenure {job.name}", job.concurrency)
+
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
+        try:
+            self.pool.submit(lambda: without_loop(work()))
+        except RuntimeError:
+            skipped()
+
+
+class _Tasks:
+    """The ``Runner`` of an asyncio job. Create it in the event loop."""
+
+    def __init__(self, job: Definition) -> None:
+        self._job, self._loop = job, asyncio.get_running_loop()
+        self.tasks: set[asyncio.Task[None]] = set()
+        # Without the leases of whoever has started the job.
+        self._context = contextvars.copy_context()
+        self._context.run(context.leases.set, ())
+
+    @property
+    def alive(self) -> bool:
+        return not self._loop.is_closed()
+
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
+        began = False
+
+        async def run() -> None:
+            nonlocal began
+            began = True
+            await work()
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self.tasks.discard(task)
+            if not began:
+                skipped()
+
+        def create() -> None:
+            if self._job.stopping.is_set():
+                skipped()
+            else:
+                self.tasks.add(task := asyncio.create_task(run(), name=f"tenure {self._job.name}"))
+                task.add_done_callback(ended)
+
+        try:
+            self._loop.call_soon_threadsafe(create, context=self._context.copy())
+        except RuntimeError:
+            skipped()
+
+
+class _JobBase:
+    """What both kinds of jobs share."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._job, self._client = definition, Client(definition)
+        self._served: Served | None = None
+        self._started_in: object = None
+
+    @property
+    def name(self) -> str:
+        return self._job.name
+
+    @property
+    def function(self) -> Callable[..., object]:
+        """The decorated function itself."""
+        return self._job.function
+
+    @property
+    def started(self) -> bool:
+        """Whether ``start`` was called."""
+        return self._started_in is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called, on the job or on its coordinator."""
+        return self._job.stopping.is_set() or self._job.storage.coordinator.closed
+
+    def _start(self, runner: Runner) -> None:
+        job = self._job
+        if self.started or job.stopping.is_set():
+            raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
+        job.cursor_ms = ms_of(job.storage.earliest())
+        self._served, self._started_in = Served(job, runner), this_process()
+        serve(self._served)
+
+    def _stop_new_runs(self) -> None:
+        self._job.stopping.set()
+        if self._served is not None and self._started_in is this_process():
+            self._served.stop()
+
+    def _may_wait(self) -> bool:
+        """``close`` must not wait for the function that calls it, nor for the threads of a parent process."""
+        inside = any(is_run_lease_of(self.name, lease.name) for lease in context.leases.get())
+        return self._started_in is this_process() and not inside
+
+    def _renew(self) -> None:
+        """After ``close`` has returned, let the job be started again, as an application does for each of its tests."""
+        self._job = self._job.copy()
+        self._client, self._served, self._started_in = Client(self._job), None, None
+
+
+class Job(_JobBase):
+    """What ``tenure.job`` or ``tenure.scheduled`` makes of a function. To execute its runs, use it in a ``with`` block, or pass it to
+    ``tenure.serve``.
+    """
+
+    _threads: _Threads
+
+    def submit(self, id: str, *args: object) -> bool:
+        """Add a run. One of the processes that have started the job executes it, and this one need not be among them.
+
+        Args:
+            id: a string of up to 255 characters. Derive it from your data, so that you can safely submit it again after an error.
+            args: JSON, at most 16 KiB together.
+
+        Returns:
+            False if a run with this id is open, or finished within the job's ``retention``. Then nothing has changed.
+
+        Raises:
+            UsageError: a bad argument. Nothing was sent.
+            Unavailable: the run was not submitted, because of an outage, or because a Raft group has no room for more.
+            Indeterminate: the run may have been submitted.
+        """
+        return without_loop(self._client.submit(id, args))
+
+    def run(self, id: str, *args: object) -> RunState:
+        """``submit``, and make one attempt in this thread. Returns the run's state after it, which says whether the function failed.
+
+        It makes no attempt if the run is not due, the job is paused, or a worker holds the run or one of the job's resources.
+        """
+        return without_loop(self._client.run(id, args))
+
+    def start(self) -> None:
+        """Execute runs on daemon threads, and return immediately. Raises UsageError if the job was started or closed before."""
+        threads = _Threads(self._job)
+        self._start(threads)
+        self._threads = threads
+
+    def close(self) -> None:
+        """Begin no further run, and wait for those in progress. A loop stops after its current item. Idempotent.
+
+        It does not wait if the job's own function calls it.
+        """
+        self._stop_new_runs()
+        if self._served is not None and self._may_wait() and not on_io_thread():
+            while not self._threads.pool.close(60.0):
+                pass
+            concurrent.futures.wait([self._served.gone], SIGN_OFF_S)
+
+    def __enter__(self) -> Job:
+        self.start()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.close()
+
+
+class AsyncJob(_JobBase):
+    """``Job`` for asyncio, made by ``tenure.aio.job``. Use it in an ``async with`` block, or pass it to ``tenure.aio.serve``."""
+
+    _tasks: _Tasks
+
+    async def submit(self, id: str, *args: object) -> bool:
+        """See ``Job.submit``."""
+        return await self._client.submit(id, args)
+
+    async def run(self, id: str, *args: object) -> RunState:
+        """See ``Job.run``. The attempt is made in this task."""
+        return await self._client.run(id, args)
+
+    def start(self) -> None:
+        """Execute runs in tasks of the running loop, and return immediately. Raises as ``Job.start``."""
+        tasks = _Tasks(self._job)
+        self._start(tasks)
+        self._tasks = tasks
+
+    async def close(self) -> None:
+        """See ``Job.close``. If you cancel this, the runs in progress continue."""
+        self._stop_new_runs()
+        if self._served is not None and self._may_wait():
+            while self._tasks.tasks:
+                await asyncio.wait(self._tasks.tasks)
+            await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=SIGN_OFF_S)
+
+    async def __aenter__(self) -> AsyncJob:
+        self.start()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, GeneratorExit):
+            # A coroutine that is being closed must not await.
+            self._stop_new_runs()
+        else:
+            await self.close()
+
+
+def definition_of(job: Job | AsyncJob) -> Definition:
+    """For the parts of tenure that work on a copy of a job, or check its options."""
+    return job._job

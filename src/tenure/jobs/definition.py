@@ -1,0 +1,248 @@
+"""The options of a job or a schedule, which are declared here and nowhere else, and a job's checked definition."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field, fields, replace
+from datetime import timedelta, timezone, tzinfo
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+
+from tenure.core import arguments
+from tenure.core.arguments import Seconds
+from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.errors import UsageError
+from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.runtime.forks import ending_children
+from tenure.electors.callables import check_returned
+from tenure.jobs.records import Registration, RunRecord
+from tenure.jobs.states import RetryPolicy
+from tenure.jobs.storage import JobStorage, job_name
+from tenure.jobs.times import CatchUp, Plan, zone_of
+
+P = ParamSpec("P")
+First = TypeVar("First")
+Options = TypeVar("Options")
+R = TypeVar("R")
+
+YEARS_MS: Final = 10 * 366 * 24 * 3600 * 1000
+CONCURRENCY_MAX: Final = 1024
+RESOURCES_MAX: Final = 62
+DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
+"""Equal to UTC. A framework recognizes this object, and uses its own time zone instead."""
+
+REMOVED: Final = {
+    "options": "pass the options as keyword arguments, such as max_attempts=5",
+    "tries": "use max_attempts=",
+    "at_once": "use concurrency=",
+    "keep": "use retention=",
+    "poll": "remove it, because workers are notified now",
+    "key_lasts": "use key_ttl=",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Timing:
+    """The options that jobs and schedules share."""
+
+    every: Seconds | None = None
+    cron: str | None = None
+    timezone: str | tzinfo = DEFAULT_ZONE
+    catch_up: CatchUp = "latest"
+    lease_time: Seconds = RENEWED_LEASE_S
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduleSettings(Timing):
+    """See ``tenure.scheduled``."""
+
+    jitter: Seconds = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobSettings(Timing):
+    """See ``tenure.job``."""
+
+    each: Callable[[Any, Any], Any] | None = None
+    resources: Iterable[str] = ()
+    version: int = 1
+    max_attempts: int = 20
+    backoff: tuple[Seconds, Seconds] = (1, 3600)
+    retention: Seconds = timedelta(days=7)
+    concurrency: int = 4
+    accept_lost_writes: bool = False
+
+
+def takes(
+    settings: Callable[P, Options],
+) -> Callable[[Callable[[First, str, Options], R]], Callable[Concatenate[First, str, P], R]]:
+    """Turn a function of ``(first, name, settings)`` into one that takes the fields of ``settings`` as keyword arguments."""
+    declared: Any = settings
+    known = {each.name for each in fields(declared)}
+
+    def decorate(function: Callable[[First, str, Options], R]) -> Any:
+        signature = inspect.signature(function)
+        *own, last = signature.parameters.values()
+
+        @functools.wraps(function)
+        def with_keywords(*args: Any, **keywords: Any) -> R:
+            for name in keywords.keys() - known - {each.name for each in own}:
+                hint = REMOVED.get(name) or f"the options are {', '.join(sorted(known))}"
+                raise UsageError(f"{function.__name__}() has no option {name}=", hint)
+            given = {name: keywords.pop(name) for name in known & keywords.keys()}
+            return function(*args, **keywords, **{last.name: declared(**given)})
+
+        public: Any = with_keywords
+        public.__signature__ = signature.replace(parameters=[*own, *inspect.signature(declared).parameters.values()])
+        return public
+
+    return decorate
+
+
+class NeverRan(Exception):
+    """A blocking job got an awaitable from the user's function, so the body of that function has not run."""
+
+
+@dataclass
+class Definition:
+    """A job in one process.
+
+    Attributes:
+        resources: the names that each run holds, sorted. They include the job's own name if it has a schedule.
+        queues: it shares a resource with other jobs, so it waits in line for it.
+        single_attempt: it is a schedule, whose function takes only the time.
+        stopping: set when no further run or item may begin.
+        probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
+        cursor_ms: how far this process last saw the schedule followed, or when it started. It replaces a cursor that is missing.
+    """
+
+    storage: JobStorage
+    name: str
+    zone: tzinfo
+    plan: Plan | None
+    lease_time: float
+    each: Callable[..., Any] | None = None
+    resources: tuple[str, ...] = ()
+    queues: bool = False
+    version: int = 1
+    retry: RetryPolicy = RetryPolicy(1, 0.0, 0.0)
+    retention: float = 0.0
+    concurrency: int = 1
+    accept_lost_writes: bool = False
+    single_attempt: bool = False
+    function: Callable[..., object] = print
+    stopping: threading.Event = field(default_factory=threading.Event)
+    probe: Callable[[str, str], object] = lambda when, step: None
+    cursor_ms: int | None = None
+
+    @classmethod
+    def of(cls, storage: JobStorage, name: str, given: JobSettings | ScheduleSettings) -> Definition:
+        """Raises UsageError for a bad option."""
+        name, zone = job_name(name), timezone.utc if given.timezone is DEFAULT_ZONE else zone_of(given.timezone)
+        lease_time = arguments.lease_ms(given.lease_time) / 1000
+        if isinstance(given, ScheduleSettings):
+            plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
+            retention = seconds(JobSettings.retention)
+            return cls(storage, name, zone, plan, lease_time, resources=(name,), retention=retention, single_attempt=True)
+        if given.each is not None and not callable(given.each):
+            raise UsageError(
+                f"each must be a function, got {type(given.each).__name__}",
+                "pass a function (run, after) that returns the next page of items",
+            )
+        timed, shared = given.every is not None or given.cron is not None, _resources(given.resources)
+        concurrency = _count(given.concurrency, "concurrency", CONCURRENCY_MAX)
+        return cls(
+            storage,
+            name,
+            zone,
+            Plan(given.every, given.cron, 0.0, given.catch_up, zone) if timed else None,
+            lease_time,
+            each=given.each,
+            resources=tuple(sorted({name, *shared} if timed else shared)),
+            queues=bool(shared),
+            version=version_of(given.version),
+            retry=RetryPolicy(_count(given.max_attempts, "max_attempts"), *_backoff(given.backoff)),
+            retention=arguments.duration_ms(given.retention, "retention", 1000, YEARS_MS) / 1000,
+            concurrency=1 if timed or shared else concurrency,
+            accept_lost_writes=arguments.flag(given.accept_lost_writes, "accept_lost_writes"),
+        )
+
+    def copy(self, coordinator: Coordinator | AsyncCoordinator | None = None) -> Definition:
+        """The same job before it was started, perhaps on another coordinator."""
+        storage = self.storage if coordinator is None else JobStorage(coordinator)
+        return replace(self, storage=storage, stopping=threading.Event(), cursor_ms=None)
+
+    @property
+    def registration(self) -> Registration:
+        found = Registration(self.name, "schedule" if self.single_attempt else "job")
+        found.version = None if self.single_attempt else self.version
+        if (plan := self.plan) is not None:
+            found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
+            found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
+        return found
+
+    def new_run(self, id: str) -> RunRecord:
+        storage = self.storage
+        return RunRecord(
+            id,
+            storage.new_id(),
+            round(storage.earliest(), 6),
+            self.version,
+            loop=self.each is not None,
+            single_attempt=self.single_attempt,
+            job=self.name,
+        )
+
+    async def call(self, function: Callable[..., Any], *args: object) -> Any:
+        """Call one of the user's functions, and await its result in an asyncio job."""
+        blocks = self.storage.blocks
+        try:
+            with ending_children():
+                value = function(*args)
+            if not blocks:
+                return await value if isinstance(value, Awaitable) else value
+        except asyncio.CancelledError as error:
+            # Python 3.10 cannot tell whose cancellation it is, so there the attempt ends as if by a kill.
+            if not blocks and getattr(asyncio.current_task(), "cancelling", lambda: 1)():
+                raise
+            raise RuntimeError("the function raised the CancelledError of another task") from error
+        if inspect.isawaitable(value):
+            check_returned(function, value)
+            raise NeverRan("a function of a blocking job returned an awaitable: use async def with tenure.aio.job")
+        return value
+
+
+def seconds(value: object, field: str = "the duration") -> float:
+    return arguments.duration_ms(value, field, 0, YEARS_MS) / 1000
+
+
+def version_of(value: object, name: str = "version") -> int:
+    return _count(value, name, (1 << 53) - 1)
+
+
+def _count(value: object, name: str, most: int | None = None) -> int:
+    if type(value) is not int or value < 1:
+        raise UsageError(f"{name} must be an integer of at least 1, got {value!r}", f"for example, {name}=2")
+    if most is not None and value > most:
+        raise UsageError(f"{name} must be at most {most}, got {value}", "pass a smaller number")
+    return value
+
+
+def _backoff(value: object) -> tuple[float, float]:
+    if isinstance(value, (tuple, list)) and len(value) == 2:
+        first, longest = (seconds(each, "backoff") for each in value)
+        if first <= longest:
+            return first, longest
+    raise UsageError(f"backoff must be the first and the longest delay, got {value!r}", "for example, backoff=(1, 3600)")
+
+
+def _resources(value: object) -> set[str]:
+    if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
+        raise UsageError(f"resources must be a list of names, got {type(value).__name__}", 'for example, ["invoices"]')
+    names = {arguments.name(resource, "resource").decode() for resource in value}
+    if len(names) > RESOURCES_MAX:
+        raise UsageError(f"resources has {len(names)} names, and the limit is {RESOURCES_MAX}", "use fewer, coarser names")
+    return names

@@ -1,0 +1,214 @@
+"""One attempt of a run: check that it is free, take its leases, claim it, call the function, and save how that ended."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, Literal, NamedTuple
+
+from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
+from tenure.electors import context
+from tenure.electors.context import AnyLease
+from tenure.jobs import states
+from tenure.jobs.calls import call_for_each, call_function, call_schedule
+from tenure.jobs.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import Cursor, Owner, RunRecord
+from tenure.jobs.steps import apply_resolutions
+from tenure.jobs.storage import JobStorage, is_queued, run_lease_name, slot
+from tenure.jobs.times import run_id
+
+log = logging.getLogger(__name__)
+
+# How long a worker waits in line for a run's leases before it looks for other work.
+LEASE_WAIT_S: Final = 1.0
+PROBE_LEASE_S: Final = 1.0
+# From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
+BACK_OFF_AFTER_DEATHS: Final = 3
+COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
+
+
+class Outcome(NamedTuple):
+    """What became of a run that a worker has considered.
+
+    Attributes:
+        kind: ``"attempted"``; ``"taken"``: it has moved on, or belongs to ``owner``; ``"not_now"``: it is not due, is paused or needs
+            another version; ``"blocked"``: the job's resources are held, so that none of its runs can begin.
+    """
+
+    kind: Literal["attempted", "taken", "not_now", "blocked"]
+    owner: Owner | None = None
+
+
+async def has_ended(storage: JobStorage, owner: Owner) -> bool:
+    """Whether a lease has certainly ended. The rules of leases decide that, by granting its name."""
+    lease = await storage.acquire(owner.name, PROBE_LEASE_S)
+    if lease is not None:
+        await storage.release(lease)
+    return lease is not None
+
+
+@contextlib.asynccontextmanager
+async def holding(job: Definition, names: Sequence[str], wait_time: float) -> AsyncIterator[list[AnyLease] | None]:
+    """Hold all of these names during the block. It gets None if one of them is taken."""
+    held = await job.storage.acquire_all(names, job.lease_time, wait_time)
+    try:
+        yield held
+        for lease in reversed(held or ()):
+            await job.storage.release(lease)
+    finally:
+        # A coroutine that is being closed must not await.
+        for lease in held or ():
+            with contextlib.suppress(UsageError):
+                lease.release_soon()
+
+
+async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str) -> Outcome:
+    """Make one attempt of the run that a queue entry points to, if it is free. Raises CoordinationError if that cannot be found out."""
+    storage = job.storage
+    await storage.refresh_controls(worker.controls_age_s)
+    run = await storage.load(job.name, run_slot)
+    if run is None or run.entry != entry:
+        return Outcome("taken" if await storage.drop_entry(entry, run) else "not_now")
+    if (refusal := await why_not(job, worker, run)) is not None:
+        return refusal
+    async with holding(job, job.resources, LEASE_WAIT_S) as resources:
+        return Outcome("blocked") if resources is None else await attempt(job, worker, run, resources)
+
+
+async def why_not(job: Definition, worker: Worker, run: RunRecord) -> Outcome | None:
+    """Return None if this worker may claim the run. The caller must not be executing it already."""
+    due, owner = states.ready_at(run), run.owner
+    if due is None:
+        return Outcome("taken")
+    if due > job.storage.now() or run.version > job.version or _is_paused(job, run):
+        return Outcome("not_now")
+    if owner is not None and owner.name != worker.lease.name:
+        alive = worker.is_alive(owner)
+        if alive or (alive is None and not await has_ended(job.storage, owner)):
+            return Outcome("taken", owner)
+    return await _verify_origin(job, run) if run.unverified else None
+
+
+def _is_paused(job: Definition, run: RunRecord) -> bool:
+    return job.storage.control(job.name).holds_back(job.version, run.bypassed_pause)
+
+
+async def _verify_origin(job: Definition, run: RunRecord) -> Outcome | None:
+    """A worker that freezes just before it creates a run can bring back one that has long been finished and deleted. Discard that.
+
+    A sweep deletes an item's run only after its loop's, and never deletes the newest scheduled run.
+    """
+    storage = job.storage
+    if run.parent is not None:
+        loop = await storage.peek(job.name, slot(run.parent))
+        if loop is not None and loop.instance == run.instance:
+            return None
+    else:
+        cursor = await storage.read(Cursor, job.name) or Cursor()
+        if cursor.newest == run.id:
+            return None
+        if (run.due_ms or 0) > (cursor.followed_ms if run.requested else cursor.last_ms):
+            # The ticker has not recorded it yet.
+            return Outcome("not_now") if job.plan is not None else None
+    await storage.discard(run)
+    return Outcome("taken")
+
+
+async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Sequence[AnyLease]) -> Outcome:
+    """Claim a run that ``why_not`` has passed, and take it as far as it goes."""
+    storage, name = job.storage, run_lease_name(job.name, run.id)
+    await storage.refresh_controls(worker.controls_age_s)
+    if job.stopping.is_set() or _is_paused(job, run):
+        return Outcome("not_now")
+    # The previous owner may have fenced a transaction with the run's own lease: see ``Claim.fencing_lease``.
+    has_run_lease = worker.lease.name == name
+    async with holding(job, [name] if run.owner is not None and not has_run_lease else [], LEASE_WAIT_S) as barrier:
+        if barrier is None:
+            return Outcome("not_now")
+        if any(lease.confidence == "lost" for lease in (worker.lease, *resources)):
+            return Outcome("not_now")
+        run_lease = worker.lease if has_run_lease else next(iter(barrier), None)
+        try:
+            if not is_queued(run.entry):
+                await storage.apply(run, states.requeued(run))
+        except VersionConflictError:
+            return Outcome("taken")
+        claim = Claim(job, worker, run, resources, run_lease)
+        worker.began(claim)
+        try:
+            return await _claim_and_execute(claim, resources)
+        finally:
+            claim.close()
+            worker.ended(claim)
+
+
+async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Outcome:
+    job, run, storage = claim.job, claim.run, claim.storage
+    took_over = run.state == "running"
+    backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
+    lost_attempt = states.is_exhausted(run, job.retry) or (backs_off and job.retry.first > 0)
+    try:
+        await claim.begin(counts=not lost_attempt)
+    except VersionConflictError:
+        claim.settled = True
+        return Outcome("taken")
+    try:
+        # The store may have lost writes between the read and the claim.
+        states.mark_suspect(run, await storage.losses())
+        ended = await _execute(claim, resources, lost_attempt, took_over)
+        await claim.end(ended.transition if ended else states.completed(), ended and ended.cause)
+    except ClaimLost as lost:
+        log.warning("job.interrupted name=%s id=%s token=%d reason=%s", job.name, run.id, claim.token, lost)
+        return Outcome("attempted")
+    with contextlib.suppress(CoordinationError):
+        if not run.finished and run.current.open_step():
+            # A resolution that arrived during the attempt could not wake the run.
+            await storage.wake_if_resolved(job.name, run.id)
+        if run.finished and run.due_ms is not None:
+            await storage.record_history(job.name)
+    return Outcome("attempted")
+
+
+async def _execute(claim: Claim, resources: Sequence[AnyLease], lost_attempt: bool, took_over: bool) -> EndAttempt | None:
+    """``lost_attempt``: the previous attempt counts as failed, and the function is not called for it again now."""
+    job, run, storage = claim.job, claim.run, claim.storage
+    if (refusal := _refusal(job, run)) is not None:
+        return claim.rejection(refusal)
+    failed = None
+    if not await apply_resolutions(claim) and lost_attempt:
+        error = run.error or states.WORKER_LOST
+        failed = EndAttempt(states.attempt_lost(run, error, storage.now(), job.retry, storage.random()))
+    # The innermost lease is the claim, except for a schedule, whose function works under the lease of its name.
+    leases = [claim.lease, *resources] if run.single_attempt else [*resources, claim.lease]
+    for lease in leases:
+        context.push(lease)
+    try:
+        if _is_loop(job, run):
+            return await call_for_each(claim, failed, took_over)
+        return failed or await (call_schedule if run.single_attempt else call_function)(claim)
+    finally:
+        for lease in leases:
+            context.remove(lease)
+
+
+def _is_loop(job: Definition, run: RunRecord) -> bool:
+    return job.each is not None and run.parent is None
+
+
+def _refusal(job: Definition, run: RunRecord) -> str | None:
+    """Why this release must not call its function for the run at all."""
+    if run.copied:
+        return COPIED
+    if run.single_attempt != job.single_attempt:
+        was, now = ("a schedule", "a job") if run.single_attempt else ("a job", "a schedule")
+        return f"this run belongs to {was}, but {job.name!r} is now {now}: deploy the old code to finish it, or cancel it"
+    if run.single_attempt and run.suspect_since is not None:
+        return f"it may have run already, because the store may have lost writes since {run_id(int(run.suspect_since) * 1000)}"
+    if run.loop is None:
+        run.loop = job.each is not None
+    if (run.loop or run.parent is not None) != (job.each is not None):
+        was, now = ("with", "has none") if job.each is None else ("without", "is a loop")
+        return f"this run was submitted {was} each=, but the job now {now}: deploy the old code to finish it, or cancel it"
+    return None

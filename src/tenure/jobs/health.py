@@ -1,0 +1,190 @@
+"""The only place that decides whether a job needs a person. The dashboard, the metrics, the alerts and the exit status all read it.
+
+Work is judged by the age of the oldest that is not done, whatever else is running. Nothing here does I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, NamedTuple, get_args
+
+from tenure.jobs import states
+from tenure.jobs.records import RunRecord
+from tenure.jobs.status import JobStatus, moment
+from tenure.jobs.times import run_id
+
+ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt", "duplicate", "too_long", "retrying"]
+PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
+"""The most urgent comes first."""
+
+# Work may wait this long, which is enough for a failover.
+LATE_S: Final = 30.0
+# A run that has been failing for this long is a problem, although it is still being retried.
+RETRYING_S: Final = 60.0
+# A run takes too long if it makes no progress for this multiple of the longest recent run, but at least for a minute.
+LONG_FACTOR: Final = 3
+LONG_LEAST_S: Final = 60.0
+LONG_WITHOUT_HISTORY_S: Final = 15 * 60.0
+# A cursor that is further ahead than this was moved by a wrong clock.
+AHEAD_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something about a job that needs a person.
+
+    Attributes:
+        id: ``JOB:KIND``. It stays the same for as long as the problem lasts.
+        kind: ``"failed"``, ``"in_doubt"``, ``"retrying"`` for over a minute, ``"no_worker"``, ``"overdue"``, ``"too_long"``,
+            ``"duplicate"`` or ``"unreadable"``.
+        since: when the oldest of the affected work got into this state.
+        message: what is wrong and what to do, in one or two sentences.
+    """
+
+    id: str
+    job: str
+    kind: ProblemKind
+    since: datetime
+    message: str
+
+
+class Finding(NamedTuple):
+    """A problem with its details. ``affected`` runs or calls have it, and ``run`` is the oldest of them that is open."""
+
+    kind: ProblemKind
+    since: float
+    message: str
+    affected: int = 1
+    run: RunRecord | None = None
+
+
+def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
+    """The most urgent first, then by job."""
+    found = [
+        Problem(f"{job.name}:{each.kind}", job.name, each.kind, moment(each.since), each.message)
+        for job in jobs
+        for each in findings(job, now)
+    ]
+    return sorted(found, key=lambda each: (PROBLEM_KINDS.index(each.kind), each.job))
+
+
+def findings(job: JobStatus, now: float) -> list[Finding]:
+    """At most one of each kind, the most urgent first."""
+    first: dict[ProblemKind, Finding] = {}
+    checks = (_unreadable, _failed, _no_worker, _overdue, _in_doubt, _duplicates, _too_long, _retrying)
+    for check in checks:
+        for finding in check(job, now):
+            first.setdefault(finding.kind, finding)
+    return list(first.values())
+
+
+def longest_run_s(job: JobStatus) -> float | None:
+    """How long the slowest recent run took that has succeeded. None if there is none."""
+    return max((run.took for run in job.history.runs if run.state == "done" and run.took is not None), default=None)
+
+
+def _runs(runs: Sequence[RunRecord], singular: str, plural: str) -> str:
+    return f"Run {runs[0].id} {singular}" if len(runs) == 1 else f"{len(runs)} runs {plural}, such as {runs[0].id}"
+
+
+def _unreadable(job: JobStatus, now: float) -> Iterator[Finding]:
+    if job.unreadable is not None:
+        yield Finding("unreadable", now, f"It cannot be read: {job.unreadable}.")
+
+
+def _failed(job: JobStatus, now: float) -> Iterator[Finding]:
+    """A job's run fails until it is retried or cancelled. Anything else fails until a later run succeeds."""
+    if runs := [run for run in job.open if run.state == "failed"]:
+        message = f"{_runs(runs, 'has failed', 'have failed')}: {runs[0].error}"
+        yield Finding("failed", min(run.updated for run in runs), message, len(runs), runs[0])
+    if (streak := job.history.failures) is not None and not streak.over:
+        what = "The last run" if streak.count == 1 else f"The last {streak.count} runs"
+        yield Finding("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
+
+
+def _unpaused(job: JobStatus) -> list[RunRecord]:
+    """The runs that a worker should pick up when they are due."""
+    return [
+        run
+        for run in job.open
+        if run.owner is None
+        and states.ready_at(run) is not None
+        and job.control.paused_since_ms in (None, run.bypassed_pause)
+    ]
+
+
+def _ready_since(job: JobStatus, run: RunRecord) -> float:
+    resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
+    return max(run.wake_at or 0.0, run.updated, resumed_ms / 1000)
+
+
+def _no_worker(job: JobStatus, now: float) -> Iterator[Finding]:
+    if job.about.owner is not None:
+        return
+    newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
+    able = newest if newest >= job.control.below else 0
+    if runs := [run for run in _unpaused(job) if run.version > able]:
+        needed = max(runs[0].version, job.control.below)
+        reason = f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
+        since = min(min(run.updated for run in runs), now)
+        yield Finding("no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0])
+    elif not able and (job.next_ms is not None or job.requested):
+        reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
+        since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
+        yield Finding("no_worker", min(since, now), f"{reason}, so its schedule is not followed.")
+
+
+def _overdue(job: JobStatus, now: float) -> Iterator[Finding]:
+    if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
+        message = f"A worker whose clock was ahead has run it for {run_id(job.cursor.last_ms)}, so it does not run before then."
+        yield Finding("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
+    if late := sorted(
+        (run for run in _unpaused(job) if now - _ready_since(job, run) > LATE_S), key=lambda run: _ready_since(job, run)
+    ):
+        since = _ready_since(job, late[0])
+        message = f"{_runs(late, 'is ready', 'are ready')}, but no worker has started it for {now - since:.0f} s."
+        yield Finding("overdue", since, message, len(late), late[0])
+    # The next run cannot begin before the current one has ended, and that may usually take a while.
+    running = any(run.owner is not None for run in job.open)
+    patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * (longest_run_s(job) or 0.0) if running else 0.0)
+    resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
+    if job.next_ms is not None and now - max(job.next_ms, resumed_ms) / 1000 > patience_s:
+        blocked = ", because an earlier run is still in progress" if running else ""
+        yield Finding("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
+    if job.requested and now - job.control.requested_ms / 1000 > patience_s:
+        yield Finding("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+
+
+def _in_doubt(job: JobStatus, now: float) -> Iterator[Finding]:
+    if runs := [run for run in job.open if run.state == "in_doubt"]:
+        sent = [found[1].intents[-1].sent for run in runs if (found := run.current.open_step())]
+        message = f"{_runs(runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
+        yield Finding("in_doubt", min(sent, default=runs[0].updated), message, len(runs), runs[0])
+
+
+def _duplicates(job: JobStatus, now: float) -> Iterator[Finding]:
+    if job.duplicates:
+        last = job.duplicates[-1]
+        message = f"Step {last.step!r} of run {last.id} may have happened twice. {last.call.node_id} called it with key {last.key}."
+        yield Finding("duplicate", job.duplicates[0].call.sent, message, len(job.duplicates))
+
+
+def _too_long(job: JobStatus, now: float) -> Iterator[Finding]:
+    longest = longest_run_s(job)
+    limit = LONG_WITHOUT_HISTORY_S if longest is None else max(LONG_LEAST_S, LONG_FACTOR * longest)
+    if runs := sorted(
+        (run for run in job.open if run.owner is not None and now - run.updated > limit), key=lambda run: run.updated
+    ):
+        message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - runs[0].updated:.0f} s."
+        yield Finding("too_long", runs[0].updated, message, len(runs), runs[0])
+
+
+def _retrying(job: JobStatus, now: float) -> Iterator[Finding]:
+    failing = [run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None]
+    # A worker that was lost once is an ordinary event, and its successor may take long.
+    repeated = [run for run in failing if run.state == "waiting" or run.current.attempts > 2]
+    if runs := [run for run in repeated if now - (run.failing_since or now) > RETRYING_S]:
+        message = f"{_runs(runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
+        yield Finding("retrying", min(run.failing_since or now for run in runs), message, len(runs), runs[0])

@@ -1,0 +1,340 @@
+"""The state machine of a run. Nothing here does I/O, and no other module assigns a run's state or counts its attempts.
+
+Each event is a function that returns a ``Transition``. ``JobStorage.apply`` applies it, saves the run and reports it.
+``docs/jobs.md`` has the diagram.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final, Literal, NamedTuple
+
+from tenure.core.backend import Loss
+from tenure.jobs.records import Failure, Item, Owner, RunRecord, State, Summary, Work, error_text
+
+Event = Literal[
+    "claimed",
+    "completed",
+    "attempt_failed",
+    "rejected",
+    "doubted",
+    "postponed",
+    "handed_back",
+    "abandoned",
+    "resolved",
+    "retried",
+    "requeued",
+    "cancelled",
+]
+
+_CLAIMED: Final[tuple[State, ...]] = ("running", "in_doubt")
+_OPEN: Final[tuple[State, ...]] = ("ready", "running", "waiting", "in_doubt", "failed")
+SOURCES: Final[dict[Event, tuple[State, ...]]] = {
+    "claimed": ("ready", "running", "waiting", "in_doubt"),
+    "completed": _CLAIMED,
+    "attempt_failed": _CLAIMED,
+    "rejected": _CLAIMED,
+    "doubted": _CLAIMED,
+    "postponed": _CLAIMED,
+    "handed_back": _CLAIMED,
+    "abandoned": _CLAIMED,
+    "resolved": ("waiting", "in_doubt", "failed"),
+    "retried": _OPEN,
+    "requeued": _OPEN,
+    "cancelled": _OPEN,
+}
+"""The states in which each event can happen."""
+
+# A key is trusted for this share of its lifetime. The rest allows for clock differences and for the time that a call takes.
+KEY_TRUSTED: Final = 0.9
+FAILURES_KEPT: Final = 10
+FAILURES_MAX_BYTES: Final = 2048
+STEP_NAMES_KEPT: Final = 10
+WORKER_LOST: Final = "its worker died or lost its lease"
+
+
+class RetryPolicy(NamedTuple):
+    """``first`` and ``longest`` are the bounds of the backoff in seconds."""
+
+    max_attempts: int
+    first: float
+    longest: float
+
+    def delay(self, failures: int, random: float) -> float:
+        """Seconds to wait after this many failures in a row. ``random``, from 0 to 1, takes off up to half."""
+        return min(self.longest, self.first * 2.0 ** min(failures - 1, 64)) * (1 - random / 2)
+
+
+@dataclass(frozen=True, slots=True)
+class Transition:
+    """What an event does to a run.
+
+    Attributes:
+        attempts: the new count of attempts since the last progress.
+        owner, node_id: who holds the run afterwards.
+        failure: add ``error`` to the run's failed attempts.
+        version: hand the run to this version of the job.
+    """
+
+    event: Event
+    state: State
+    attempts: int
+    error: str | None = None
+    wake_at: float | None = None
+    owner: Owner | None = None
+    node_id: str | None = None
+    failure: bool = False
+    traceback: str | None = None
+    version: int | None = None
+
+
+# Questions.
+
+
+def ready_at(run: RunRecord) -> float | None:
+    """From when on a worker may claim the run once it has no owner. None: not until somebody intervenes."""
+    if run.finished or run.state == "failed":
+        return None
+    return 0.0 if run.state in ("ready", "running") or run.owner is not None else run.wake_at
+
+
+def is_exhausted(run: RunRecord, retry: RetryPolicy) -> bool:
+    return run.current.attempts >= (1 if run.single_attempt else retry.max_attempts)
+
+
+def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
+    return abs(now - sent) < key_ttl * KEY_TRUSTED
+
+
+# What a worker does.
+
+
+def claimed(run: RunRecord, owner: Owner, node_id: str | None, version: int, counts: bool) -> Transition:
+    """An attempt counts before it begins, so that a run which kills its worker fails in the end.
+
+    A run in doubt keeps its state while it repeats its lookup, so that an operator can still resolve it.
+    """
+    state: State = "in_doubt" if run.state == "in_doubt" else "running"
+    attempts, lost = run.current.attempts + counts, run.state == "running"
+    error = WORKER_LOST if lost else run.error
+    return Transition("claimed", state, attempts, error, owner=owner, node_id=node_id, failure=lost, version=version)
+
+
+def completed() -> Transition:
+    return Transition("completed", "done", 0)
+
+
+def attempt_failed(
+    run: RunRecord, error: str, now: float, retry: RetryPolicy, random: float, traceback: str | None = None
+) -> Transition:
+    """Retry after a backoff, or give up when no attempts are left. A call that can still be repeated is no reason for doubt."""
+    attempts, wake_at = run.current.attempts, None
+    state: State = "failed"
+    if not is_exhausted(run, retry):
+        state, wake_at = "waiting", now + retry.delay(attempts, random)
+    elif (found := run.current.open_step()) and not key_is_valid(found[1].intents[0].sent, found[1].key_ttl, now):
+        state = "in_doubt"
+    return Transition("attempt_failed", state, attempts, error, wake_at, failure=True, traceback=traceback)
+
+
+def attempt_lost(run: RunRecord, error: str, now: float, retry: RetryPolicy, random: float) -> Transition:
+    """The same for an attempt whose worker was lost. Its failure was noted when the run was taken over."""
+    return replace(attempt_failed(run, error, now, retry, random), failure=False)
+
+
+def rejected(run: RunRecord, error: str) -> Transition:
+    """Another attempt cannot help, because the job's code or its configuration has to change first."""
+    return Transition("rejected", "failed", run.current.attempts, error, failure=True)
+
+
+def doubted(run: RunRecord, error: str, lookup_at: float | None = None) -> Transition:
+    """A call may or may not have taken effect, and it is not safe to repeat it."""
+    return Transition("doubted", "in_doubt", _not_counted(run), error, lookup_at)
+
+
+def postponed(run: RunRecord, reason: str, until: float) -> Transition:
+    return Transition("postponed", "waiting", _not_counted(run), reason, until)
+
+
+def handed_back(run: RunRecord, behind: float | None = None) -> Transition:
+    """A loop stops between two items. It keeps its place in the queue, or goes behind what is due at the time ``behind``."""
+    return Transition("handed_back", "ready", _not_counted(run), wake_at=behind)
+
+
+def abandoned(run: RunRecord) -> Transition:
+    """The worker could not save how its attempt ended, and gives up its claim. The attempt counts."""
+    return Transition("abandoned", "ready", run.current.attempts, "its worker could not reach the store", failure=True)
+
+
+def _not_counted(run: RunRecord) -> int:
+    return max(0, run.current.attempts - 1)
+
+
+# What anybody may do to a run that has no live owner.
+
+
+def resolved(run: RunRecord) -> Transition:
+    """The outcome of an open call has become known."""
+    return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
+
+
+def retried(run: RunRecord, version: int | None = None) -> Transition:
+    return Transition("retried", "ready", 0, run.error, version=version)
+
+
+def requeued(run: RunRecord) -> Transition:
+    """Nothing changes but its queue entry, because it will be due soon."""
+    return Transition("requeued", run.state, run.current.attempts, run.error, run.wake_at)
+
+
+def cancelled() -> Transition:
+    """This is the only event that does not wait for the owner, whose next write fails."""
+    return Transition("cancelled", "cancelled", 0)
+
+
+# Applying.
+
+
+def apply(run: RunRecord, transition: Transition, now: float) -> None:
+    """Change the run in memory. Raises ValueError if the event cannot happen in its state."""
+    event, work = transition.event, run.current
+    if run.finished or run.state not in SOURCES[event]:
+        raise ValueError(f"a run that is {run.state} cannot be {event}")
+    error = transition.error and error_text(transition.error)
+    if transition.failure and error:
+        _note_failure(run, Failure(round(now, 3), error, run.node_id))
+        run.traceback = transition.traceback
+    if event == "claimed":
+        work.attempt += transition.attempts - work.attempts
+        run.began, run.attempt_began = run.began or now, now
+        run.node_id = transition.node_id or run.node_id
+    elif event == "retried":
+        _forgive(run)
+    run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
+    work.attempts, run.version = transition.attempts, transition.version or run.version
+    if run.split is not None and event == "retried":
+        run.split.version = run.version
+    if run.state in ("done", "cancelled") or (run.state == "failed" and run.single_attempt):
+        _finish(run, now)
+
+
+def _note_failure(run: RunRecord, failure: Failure) -> None:
+    failures = [*run.failures, failure][-FAILURES_KEPT:]
+    while len(failures) > 1 and sum(len(ascii(each.error)) for each in failures) > FAILURES_MAX_BYTES:
+        del failures[0]
+    run.failures, run.failing_since = failures, run.failing_since or failure.at
+
+
+def _forgive(run: RunRecord) -> None:
+    """By retrying, an operator accepts what made the run fail."""
+    run.failing_since, run.copied = None, run.copied and run.state != "failed"
+    if run.after is None and run.current.item is None and not run.current.steps:
+        run.loop = None
+    for step in run.current.steps.values():
+        step.result_missing = False
+
+
+def _finish(run: RunRecord, now: float) -> None:
+    """Keep only what prevents the id from running again, and what people want to see."""
+    run.steps_done = [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT]
+    run.ended, run.args, run.work, run.split = now, [], [Work()], None
+    run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
+    if run.state != "failed":
+        run.traceback = None
+
+
+def summary(run: RunRecord) -> Summary:
+    """A finished run's line in its job's history."""
+    assert run.ended is not None
+    assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
+    took = None if run.attempt_began is None else max(0.0, run.ended - run.attempt_began)
+    return Summary(
+        run.id,
+        run.state,
+        run.ended,
+        run.began,
+        took,
+        run.due_ms,
+        run.node_id,
+        run.token,
+        run.items,
+        run.error,
+        traceback=run.traceback,
+    )
+
+
+def without_owner(run: RunRecord) -> RunRecord:
+    """How people see a run whose worker has died, until another worker takes over."""
+    return replace(run, state="ready" if run.state == "running" else run.state, owner=None)
+
+
+# Progress within an attempt. The next write saves it.
+
+
+def step_done(run: RunRecord) -> None:
+    run.current.attempts, run.state, run.failing_since = 1, "running", None
+
+
+def call_begins(run: RunRecord) -> None:
+    """A run in doubt has found that it may call again."""
+    run.state = "running"
+
+
+def item_begins(run: RunRecord, item: Item) -> None:
+    run.work = [Work(item, attempts=1, attempt=1)]
+
+
+def item_ends(run: RunRecord, unfinished: Transition | None, now: float) -> None:
+    """Move the loop's cursor. An item that did not finish is split off into its own run, with the same idempotency keys."""
+    item = run.current.item
+    if unfinished is not None:
+        run.split = RunRecord(
+            f"{run.id}:{item}",
+            run.instance,
+            now,
+            run.version,
+            run.state,
+            due_ms=run.due_ms,
+            bypassed_pause=run.bypassed_pause,
+            parent=run.id,
+            unverified=True,
+            work=run.work,
+            began=now,
+            node_id=run.node_id,
+            token=run.token,
+            suspect_since=run.suspect_since,
+            checked_until=run.checked_until,
+            job=run.job,
+        )
+        apply(run.split, unfinished, now)
+    run.after, run.work, run.state, run.error, run.failing_since = item, [Work(attempts=1)], "running", None, None
+    run.items, run.items_split = run.items + 1, run.items_split + (unfinished is not None)
+    run.misses = 0 if unfinished is None else run.misses + 1
+
+
+# Possible losses of writes.
+
+
+def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
+    """Mark a run that was open or due when the store may have lost writes. A later loss does not move the mark."""
+    for loss in losses:
+        existed = 0 < run.first_revision < loss.first_version
+        was_due = run.due_ms is not None and run.parent is None and run.due_ms / 1000 <= loss.until
+        if run.finished or loss.until <= run.checked_until or not (existed or was_due):
+            continue
+        # Nothing about the run can have been lost before its last surviving write, or before it was due.
+        if not existed:
+            earliest = (run.due_ms or 0) / 1000
+        else:
+            earliest = run.updated if run.revision < loss.first_version else run.created
+        if run.suspect_since is None:
+            run.suspect_since = min(max(loss.since, earliest), loss.until)
+        run.checked_until, run.copied = loss.until, run.copied or loss.copy
+
+
+def clear_suspect(run: RunRecord) -> None:
+    """An operator has checked that the lost writes hide no call of this run."""
+    run.suspect_since, run.copied = None, False
+    for step in run.current.steps.values():
+        step.intents = [intent for intent in step.intents if intent.node_id]

@@ -1,0 +1,345 @@
+"""What people see of jobs: their records, read together, and the public forms of them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import Final, Literal
+
+from tenure.jobs import states
+from tenure.jobs.codec import S, Unreadable
+from tenure.jobs.records import (
+    HISTORY_LENGTH,
+    Control,
+    Cursor,
+    Duplicate,
+    Entry,
+    History,
+    Intent,
+    Item,
+    Kind,
+    Owner,
+    Registration,
+    RunRecord,
+    SkipReason,
+    State,
+    WorkerRecord,
+)
+from tenure.jobs.storage import JobStorage, Problems, is_worker_lease, name_slot, slot
+from tenure.jobs.times import at
+
+# An entry has a copy of its run. Of each job and state, the records of so many of the oldest runs are read as well.
+RECORDS_READ: Final = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """A call of a step that may or may not have taken effect.
+
+    Attributes:
+        step, key: the step's name, and the idempotency key that the call received.
+        token: distinguishes this call from other calls of the step. Pass it to ``resolve``.
+        node_id, sent: which worker made the call, and when. After a possible loss of writes, nobody knows whether there was a call. Then
+            ``node_id`` is empty, and ``sent`` is the earliest time at which it can have been made.
+        job, id: the run.
+    """
+
+    step: str
+    key: str
+    token: int
+    node_id: str
+    sent: datetime
+    job: str
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """One run of a job, as all processes see it.
+
+    Attributes:
+        version: only workers with this version of the job, or a higher one, work on the run.
+        attempts: how many attempts have begun since its last progress.
+        after: the last item that its loop has recorded as passed.
+        error: why its last attempt ended.
+        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``.
+        created: when it was submitted. None once it has finished.
+        suspect_since: the store may have lost writes about this run from this time on.
+    """
+
+    job: str
+    id: str
+    state: State
+    version: int
+    attempts: int
+    after: Item | None
+    error: str | None
+    doubt: Doubt | None
+    created: datetime | None = None
+    suspect_since: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduledRun:
+    """The run for one scheduled time. All times are in UTC.
+
+    Attributes:
+        due: the time that it ran for. For a run on request, when that was made.
+        began, ended: when its first attempt began, and when it finished. ``ended`` is None while it is open.
+        outcome: ``"completed"``, or the run's state. ``"sent"``: Celery beat has sent the task. ``"unknown"``: the worker of a schedule's
+            run has died, and no other worker has recorded that yet.
+        node_id, token: who made its last attempt, and with which token.
+        error: why it failed. A job remembers that for its ten most recent failures.
+    """
+
+    due: datetime
+    began: datetime
+    ended: datetime | None
+    outcome: State | Literal["completed", "sent", "unknown"]
+    node_id: str
+    token: int
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedTimes:
+    """Scheduled times that did not run, from ``first`` to ``last`` inclusive.
+
+    ``reason`` is ``"paused"``, ``"missed"`` (see ``catch_up``) or ``"lost_writes"``: the store may have lost the record that they ran.
+    """
+
+    first: datetime
+    last: datetime
+    reason: SkipReason
+
+
+@dataclass(frozen=True, slots=True)
+class JobState:
+    """One job, as all processes see it.
+
+    Attributes:
+        kind: ``"job"``, ``"schedule"`` for ``tenure.scheduled``, ``"celery"`` for an entry of beat, or ``"apscheduler"``.
+        times: its schedule, for people. None: it only runs what is submitted.
+        next_run: the first scheduled time that has not run. It lies in the past while the job is behind. None if it is paused.
+        below: versions below this one are paused. 0 if there is no such pause.
+        requested: ``run_now`` was called, and its run has not begun.
+        version: of the job in the process that registered last.
+        runs: the 20 most recent scheduled runs, newest first.
+        open: the runs that have not finished, oldest first. ``after`` is their progress.
+        error: of the newest open run that has one, or else of the last scheduled run that failed.
+        skipped: the 50 most recent ranges of skipped times, oldest first.
+        workers: the node ids of the live workers that serve it.
+    """
+
+    name: str
+    kind: Kind
+    times: str | None
+    next_run: datetime | None
+    paused: bool
+    below: int
+    requested: bool
+    version: int | None
+    runs: tuple[ScheduledRun, ...]
+    open: tuple[RunState, ...]
+    error: str | None
+    skipped: tuple[SkippedTimes, ...] = ()
+    workers: tuple[str, ...] = ()
+
+
+@dataclass
+class JobStatus:
+    """The records of one job.
+
+    Attributes:
+        open: oldest first. A run whose worker has died is shown as ready.
+        unreadable: why some of its records are missing here.
+    """
+
+    about: Registration
+    control: Control = field(default_factory=Control)
+    cursor: Cursor = field(default_factory=Cursor)
+    history: History = field(default_factory=History)
+    open: list[RunRecord] = field(default_factory=list)
+    workers: list[WorkerRecord] = field(default_factory=list)
+    duplicates: list[Duplicate] = field(default_factory=list)
+    unreadable: str | None = None
+
+    @property
+    def name(self) -> str:
+        return self.about.name
+
+    @property
+    def requested(self) -> bool:
+        return self.control.requested_ms > self.cursor.followed_ms
+
+    @property
+    def next_ms(self) -> int | None:
+        return None if self.control.paused or self.about.times is None else self.cursor.next_ms
+
+
+# Reading.
+
+
+async def read_status(storage: JobStorage, name: str | None = None) -> list[JobStatus]:
+    """The status of one job, or of all, sorted by name. The number of listings does not depend on the number of jobs."""
+    problems: Problems = []
+
+    async def read(kind: type[S]) -> dict[str, S]:
+        if name is None:
+            return await storage.read_all(kind, problems)
+        try:
+            found = await storage.read(kind, name)
+        except Unreadable as error:
+            problems.append((name_slot(name), error))
+            return {}
+        return {} if found is None else {name_slot(name): found}
+
+    jobs = {key: JobStatus(about) for key, about in (await read(Registration)).items()}
+    controls, cursors, histories = await read(Control), await read(Cursor), await read(History)
+    opened = await read_open_runs(storage, "" if name is None else name_slot(name), problems)
+    duplicates = await storage.duplicates("" if name is None else name_slot(name))
+    records, live = await storage.workers(), await storage.live_workers()
+    for key in {*opened, *(key for key, _ in problems)} - jobs.keys():
+        jobs[key] = JobStatus(Registration(key, "job"))
+    for key, job in jobs.items():
+        job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
+        job.history, job.open = histories.get(key, job.history), opened.get(key, [])
+        job.workers = [worker for lease, worker in sorted(records.items()) if lease in live and key in worker.jobs]
+        job.duplicates = [each for each in duplicates if each.job == key]
+        job.unreadable = next((error.detail for each, error in problems if each == key), None)
+        await _add_newest_run(storage, job)
+    return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
+    """A worker adds a run to the history after it has finished it, and may have died in between."""
+    newest = job.cursor.newest
+    if newest and newest not in {each.id for each in job.history.runs} | {run.id for run in job.open}:
+        try:
+            run = await storage.peek(name_slot(job.name), slot(newest))
+        except Unreadable as error:
+            job.unreadable = error.detail
+        else:
+            if run is not None and run.finished:
+                job.history.add(states.summary(run))
+
+
+async def read_open_runs(storage: JobStorage, job: str = "", problems: Problems | None = None) -> dict[str, list[RunRecord]]:
+    """The open runs by job, oldest first."""
+    found: defaultdict[str, dict[str, RunRecord]] = defaultdict(dict)
+    counts: Counter[tuple[str, str]] = Counter()
+    for entry in sorted(await storage.open_entries(job, problems), key=_age):
+        run: RunRecord | None = entry.run
+        name, id = entry.run.job, entry.run.id
+        counts[name, entry.run.state] += entry.claimed_by is None
+        if entry.claimed_by is not None or id in found[name] or counts[name, entry.run.state] <= RECORDS_READ:
+            try:
+                run = await storage.peek(name, slot(id))
+            except Unreadable as error:
+                run = None
+                if problems is not None:
+                    problems.append((name, error))
+        if run is None or run.finished:
+            found[name].pop(id, None)
+        else:
+            found[name][id] = run
+    runs = await without_dead_owners(storage, [run for of_job in found.values() for run in of_job.values()])
+    by_job: dict[str, list[RunRecord]] = {}
+    for run in sorted(runs, key=lambda run: (run.created, run.id)):
+        by_job.setdefault(run.job, []).append(run)
+    return by_job
+
+
+def _age(entry: Entry) -> float:
+    return entry.run.wake_at or entry.run.created
+
+
+async def without_dead_owners(storage: JobStorage, runs: list[RunRecord]) -> list[RunRecord]:
+    owners = [run.owner for run in runs if run.owner is not None]
+    live = await storage.live_workers() if any(is_worker_lease(owner.name) for owner in owners) else set()
+
+    async def is_alive(owner: Owner) -> bool:
+        return owner.name in live if is_worker_lease(owner.name) else await storage.is_held(owner)
+
+    return [run if run.owner is None or await is_alive(run.owner) else states.without_owner(run) for run in runs]
+
+
+# Public forms.
+
+
+def moment(seconds: float) -> datetime:
+    """A stored time as a ``datetime``. One that a broken clock has written is clamped."""
+    return datetime.fromtimestamp(min(max(seconds, 0.0), 2.5e11), timezone.utc)
+
+
+def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:
+    return Doubt(step, key, call.token, call.node_id, moment(call.sent), job, id)
+
+
+def open_call(run: RunRecord) -> Doubt | None:
+    """The newest call of the run whose outcome is unknown."""
+    found = run.current.open_step()
+    return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
+
+
+def duplicate_call(duplicate: Duplicate) -> Doubt:
+    return _doubt(duplicate.job, duplicate.id, duplicate.step, duplicate.key, duplicate.call)
+
+
+def run_state(run: RunRecord) -> RunState:
+    return RunState(
+        run.job,
+        run.id,
+        run.state,
+        run.version,
+        run.current.attempts,
+        run.after,
+        run.error,
+        open_call(run) if run.state == "in_doubt" else None,
+        None if run.finished else moment(run.created),
+        None if run.finished or run.suspect_since is None else moment(run.suspect_since),
+    )
+
+
+async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:
+    """A run that is open, or that has finished and is still remembered."""
+    if (run := await storage.peek(job, slot(id))) is not None:
+        return run_state((await without_dead_owners(storage, [run]))[0])
+    archived = await storage.archived(job, id)
+    return archived and RunState(job, id, "cancelled" if archived[1] else "done", 0, 0, None, None, None)
+
+
+def job_state(job: JobStatus) -> JobState:
+    about, failures = job.about, job.history.failures
+    return JobState(
+        about.name,
+        about.kind,
+        about.times,
+        None if job.next_ms is None else moment(job.next_ms / 1000),
+        job.control.paused,
+        job.control.below,
+        job.requested,
+        about.version,
+        tuple(sorted(_scheduled_runs(job), key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
+        tuple(map(run_state, job.open)),
+        next((run.error for run in reversed(job.open) if run.error), failures and failures.last.error),
+        tuple(SkippedTimes(at(each.first_ms), at(each.last_ms), each.reason) for each in job.cursor.skipped),
+        tuple(worker.node_id for worker in job.workers),
+    )
+
+
+def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
+    for run in job.open:
+        if run.due_ms is not None and run.parent is None:
+            lost = run.single_attempt and run.state == "ready" and run.current.attempts > 0
+            began = moment(run.began or run.created)
+            yield ScheduledRun(
+                moment(run.due_ms / 1000), began, None, "unknown" if lost else run.state, run.node_id or "", run.token, run.error
+            )
+    for each in job.history.runs:
+        if each.due_ms is not None:
+            outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
+            times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
+            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error)

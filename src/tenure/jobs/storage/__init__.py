@@ -1,0 +1,32 @@
+"""Every key that jobs use, and every read and write of them. ``keys.py`` has the layout."""
+
+from tenure.jobs.storage.job_storage import SOON_S, JobStorage, Problems
+from tenure.jobs.storage.keys import (
+    ID_MAX_CHARACTERS,
+    NOTIFY,
+    is_queued,
+    is_run_lease_of,
+    is_worker_lease,
+    job_name,
+    name_slot,
+    run_lease_name,
+    slot,
+)
+from tenure.jobs.storage.messages import Message, Ready
+
+__all__ = [
+    "ID_MAX_CHARACTERS",
+    "NOTIFY",
+    "SOON_S",
+    "JobStorage",
+    "Message",
+    "Problems",
+    "Ready",
+    "is_queued",
+    "is_run_lease_of",
+    "is_worker_lease",
+    "job_name",
+    "name_slot",
+    "run_lease_name",
+    "slot",
+]

@@ -1,0 +1,533 @@
+"""The one class through which jobs read and write their records."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import re
+import struct
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import Final, Literal, NamedTuple
+from weakref import WeakKeyDictionary
+
+from tenure.core import arguments
+from tenure.core.backend import Backend, Loss, Write
+from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
+from tenure.jobs import states
+from tenure.jobs.storage.access import Access, Persistence, readable
+from tenure.jobs.codec import S, Unreadable, decode
+from tenure.jobs.records import (
+    HISTORY_LENGTH,
+    Control,
+    Cursor,
+    DeclaredLoss,
+    DeclaredLosses,
+    Duplicate,
+    Entry,
+    History,
+    Owner,
+    Registration,
+    Resolution,
+    RunRecord,
+    Summary,
+    Swept,
+    WorkerRecord,
+)
+import tenure.jobs.storage.keys as keys
+from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
+from tenure.jobs.storage.messages import Message, ready_message
+from tenure.jobs.times import ms_of
+
+log = logging.getLogger(__name__)
+
+# A run that is due within this time has its entry in the queue.
+SOON_S: Final = 120.0
+# An entry whose run was never written is deleted after the first time. A writer that took longer than the second writes it again.
+PENDING_S: Final = 120.0
+SLOW_WRITER_S: Final = 30.0
+# On a backend with little room, new runs are refused above this share of it, so that the open runs can still finish.
+FULL_AT: Final = 0.7
+ROOM_CHECK_S: Final = 5.0
+ROOM_CHECK_BYTES: Final = 256 * 1024
+NOTIFY_KEYS: Final = 64
+DECLARED_KEPT: Final = 16
+
+_ARCHIVE_FORMAT: Final = b"\x02"
+_ARCHIVED: Final = struct.Struct(">8sI?")
+
+Problems = list[tuple[str, Unreadable]]
+"""Collects the records that a listing could not read, by the name of their job."""
+
+
+@dataclass
+class Shared:
+    """What all jobs of one process remember about their backend.
+
+    Attributes:
+        read_at: when the listing of ``controls`` and ``declared`` began.
+        changes, changes_seen: how often this process has learned that they have changed, now and when that listing began.
+        unrecorded: by job, the finished runs that are not in its history yet.
+        listeners: they get this process's messages on a backend that can neither carry nor watch them.
+    """
+
+    controls: dict[str, Control] = field(default_factory=dict)
+    declared: tuple[Loss, ...] = ()
+    read_at: float = -math.inf
+    changes: int = 0
+    changes_seen: int = 0
+    room_checked_at: float = -math.inf
+    room_used: float = 0.0
+    written_since_check: int = 0
+    notify_key: int = 0
+    unrecorded: defaultdict[str, deque[Summary]] = field(
+        default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
+    )
+    listeners: list[Callable[[str], object]] = field(default_factory=list)
+
+
+_shared: Final[WeakKeyDictionary[Backend, Shared]] = WeakKeyDictionary()
+
+
+class JobStorage(Access):
+    """The records of all jobs. Every method may raise the errors of ``Records``, and ``Unreadable``."""
+
+    @property
+    def shared(self) -> Shared:
+        backend = self.backend
+        return _shared.get(backend) or _shared.setdefault(backend, Shared())
+
+    # Runs.
+
+    async def peek(self, job: str, run_slot: str) -> RunRecord | None:
+        """Read a run in order to show it."""
+        run = await self._read(RunRecord, f"job/run/{job}/{run_slot}")
+        if run is not None:
+            run.job = job
+        return run
+
+    async def load(self, job: str, run_slot: str) -> RunRecord | None:
+        """Read a run in order to change it. Raises Unavailable while it is undecided whether the store has lost writes."""
+        run = await self.peek(job, run_slot)
+        if run is not None and not run.finished:
+            run.first_revision = run.first_revision or run.revision
+            states.mark_suspect(run, await self.losses())
+        return run
+
+    async def create(self, run: RunRecord, *, notify: bool = True, persist: Persistence | None = None) -> bool:
+        """Add a run. Returns False if its id is taken. With ``run.revision``, it replaces that version of a finished run."""
+        archives = self.backend.limits_records and not run.unverified
+        try:
+            await self._enqueue(run, notify and not archives, persist)
+        except VersionConflictError:
+            return False
+        run.first_revision = run.revision
+        # A sweep adds an id to the archive before it deletes the run, so the archive is read after the write.
+        if archives and await self.archived(run.job, run.id) is not None:
+            await self.discard(run)
+            return False
+        if archives and notify:
+            await self.announce(run)
+        return True
+
+    async def save(self, run: RunRecord, persist: Persistence | None = None, message: Message | None = None) -> None:
+        """Write a run. Raises VersionConflictError if somebody else has written it since it was read."""
+        run.updated = round(self.now(), 3)
+        await self._save(f"job/run/{run.job}/{slot(run.id)}", run, self._carried(message), persist)
+        await self._sent(message)
+
+    async def apply(
+        self,
+        run: RunRecord,
+        transition: states.Transition,
+        persist: Persistence | None = None,
+        cause: BaseException | None = None,
+    ) -> None:
+        """Apply a transition, save the run and report it. Raises as ``save``."""
+        entry, had_owner = run.entry, run.owner is not None
+        states.apply(run, transition, self.now())
+        if run.finished:
+            # The retention counts from here, so a clock that is behind must not shorten it.
+            run.ended, run.entry = round(max(self.clocks()), 3), None
+            interrupts = had_owner and transition.event == "cancelled"
+            await self.save(run, persist, Message("cancel", run.job, slot(run.id)) if interrupts else None)
+        elif run.owner is not None:
+            await self.save(run, persist)
+        else:
+            await self._enqueue(run, True, persist)
+        self.report(run, transition.event, cause)
+        if entry is not None and entry != run.entry:
+            # If this fails, a worker or the next sweep deletes it.
+            with contextlib.suppress(CoordinationError):
+                await self._delete(entry)
+
+    def report(self, run: RunRecord, event: states.Event, cause: BaseException | None = None) -> None:
+        """Log a transition that has been saved, and note a finished run for the history."""
+        job, id, attempts = run.job, run.id, run.current.attempts
+        if run.finished and run.parent is None:
+            self.shared.unrecorded[job].append(states.summary(run))
+        if event in ("claimed", "requeued"):
+            return
+        if run.state == "failed":
+            log.error("job.failed name=%s id=%s attempts=%d error=%s", job, id, attempts, run.error, exc_info=cause)
+        elif run.state == "in_doubt":
+            log.error("job.in_doubt name=%s id=%s error=%s", job, id, run.error, exc_info=cause)
+        elif run.state == "waiting":
+            log.warning("job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, run.error, exc_info=cause)
+        elif run.state == "done":
+            log.info("job.done name=%s id=%s", job, id)
+        elif run.state == "cancelled":
+            log.info("job.cancelled name=%s id=%s", job, id)
+
+    async def discard(self, run: RunRecord) -> bool:
+        """Delete a run and its entry, unless the run has changed since it was read."""
+        deleted = await self._delete(f"job/run/{run.job}/{slot(run.id)}", run.revision)
+        if deleted and run.entry is not None:
+            await self._delete(run.entry)
+        return deleted
+
+    async def runs(self, job: str) -> AsyncIterator[RunRecord]:
+        """All of a job's runs, open or finished. This costs as much as its retention holds."""
+        async for page, _ in self._raw_pages(f"job/run/{job}/"):
+            for run in readable(RunRecord, page).values():
+                run.job = job
+                yield run
+
+    async def check_room(self, size: int) -> None:
+        """Raises Unavailable if a new run of about this many bytes would take room that the open runs need."""
+        if not self.backend.limits_records:
+            return
+        shared, now = self.shared, self.monotonic()
+        shared.written_since_check += size
+        stale = now - shared.room_checked_at >= ROOM_CHECK_S or shared.written_since_check >= ROOM_CHECK_BYTES
+        if stale or shared.room_used > FULL_AT:
+            shared.room_used = await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
+            shared.room_checked_at, shared.written_since_check = now, 0
+        if shared.room_used > FULL_AT:
+            raise Unavailable(
+                f"the run was not submitted, because {shared.room_used:.0%} of the Raft group's room for records is in use",
+                "the rest is reserved so that open runs can finish; submit again when the backlog has shrunk",
+            )
+
+    # Entries.
+
+    async def _enqueue(self, run: RunRecord, notify: bool, persist: Persistence | None) -> None:
+        began, now = self.monotonic(), self.now()
+        due = states.ready_at(run)
+        name = f"{ms_of(max(0.0, run.wake_at or run.created)):013d}.{run.revision}.{self.new_id()}"
+        if due is None:
+            run.entry = f"{keys.PARKED}{run.job}/{name}"
+        else:
+            run.entry = f"{keys.QUEUE}{run.job}/{name}" if due <= now + SOON_S else f"{keys.LATER}{name}/{run.job}"
+        run.updated = round(now, 3)
+        await self.write_entry(run, persist)
+        try:
+            await self.save(run, persist, ready_message(run) if notify else None)
+        except VersionConflictError:
+            with contextlib.suppress(CoordinationError):
+                await self._delete(run.entry)
+            raise
+        if self.monotonic() - began > SLOW_WRITER_S:
+            await self.write_entry(run, persist)
+
+    async def write_entry(self, run: RunRecord, persist: Persistence | None = None) -> None:
+        """Write the entry that the run names, unless it exists."""
+        assert run.entry is not None
+        work = [
+            replace(each, steps={name: replace(step, result=None) for name, step in each.steps.items()})
+            for each in run.work
+        ]
+        copy = replace(run, entry=None, args=[], work=work, split=None, traceback=None, failures=run.failures[-1:])
+        await self._try_save(run.entry, Entry(copy), persist=persist)
+
+    async def announce(self, run: RunRecord) -> None:
+        """Notify the workers of a run that was created without a notification."""
+        if (message := ready_message(run)) is not None:
+            await self.notify(message)
+
+    async def mark_claimed(self, entry_key: str, owner: Owner) -> None:
+        """Say in its entry who is executing a run, so that other workers need not read the run to find out."""
+        if (entry := await self._read(Entry, entry_key)) is not None:
+            entry.claimed_by = owner
+            await self._try_save(entry_key, entry)
+
+    async def drop_entry(self, key: str, run: RunRecord | None) -> bool:
+        """Delete an entry that its run does not name. Returns False if a write that names it may still arrive.
+
+        ``run`` must have been read after the entry was seen.
+        """
+        parts = EntryKey.of(key)
+        if parts is not None and parts.base == (0 if run is None else run.revision):
+            entry = await self._read(Entry, key)
+            if entry is not None and self.earliest() - entry.run.updated < PENDING_S:
+                return False
+        await self._delete(key)
+        return True
+
+    def queue(self, job: str = "") -> AsyncIterator[tuple[list[Entry], bool]]:
+        """The queue of one job or of all, page by page. Each page comes with whether it is the last."""
+        return self._entries(f"{keys.QUEUE}{job}/" if job else keys.QUEUE)
+
+    def later(self) -> AsyncIterator[tuple[list[Entry], bool]]:
+        return self._entries(keys.LATER)
+
+    def is_beyond(self, entry: str, time: float) -> bool:
+        """Whether the rest of a listing, from this entry on, is due after this time."""
+        parts = EntryKey.of(entry)
+        return self.backend.lists_in_order and parts is not None and parts.time > time
+
+    async def open_entries(self, job: str = "", problems: Problems | None = None) -> list[Entry]:
+        """The entries of all open runs of one job or of all. A run can have several, and an entry can be stale."""
+        own = f"{job}/" if job else ""
+        prefixes = (keys.PARKED + own, keys.LATER, keys.QUEUE + own)
+        found = [each for prefix in prefixes async for page, _ in self._entries(prefix, problems) for each in page]
+        return [each for each in found if job in ("", each.run.job)]
+
+    async def _entries(self, prefix: str, problems: Problems | None = None) -> AsyncIterator[tuple[list[Entry], bool]]:
+        async for page, last in self._raw_pages(prefix):
+            unreadable: Problems = []
+            entries = []
+            for key, entry in readable(Entry, page, unreadable).items():
+                if (parts := EntryKey.of(key)) is not None and entry.run.id:
+                    entry.key = entry.run.entry = key
+                    entry.run.job = parts.job
+                    entries.append(entry)
+            if problems is not None:
+                problems += [(parts.job, error) for key, error in unreadable if (parts := EntryKey.of(key))]
+            yield entries, last
+
+    # The archive. A bucket is a format byte, followed by a hash, a time and a flag for each run.
+
+    async def archived(self, job: str, id: str) -> tuple[float, bool] | None:
+        """When an archived run has ended, and whether it was cancelled. None if the archive does not have it."""
+        if not self.backend.limits_records:
+            return None
+        key, digest = keys.bucket(job, id)
+        found = await self._get(key)
+        return _unpack(key, found.value).get(digest) if found else None
+
+    async def archive(self, run: RunRecord) -> None:
+        key, digest = keys.bucket(run.job, run.id)
+        added = {digest: (math.ceil(run.ended or 0), run.state == "cancelled")}
+        while True:
+            found = await self._get(key)
+            if await self._put_bucket(key, {**(_unpack(key, found.value) if found else {}), **added}, found and found.version):
+                return
+
+    async def expire_archive(self, job: str, before: float) -> None:
+        async for page, _ in self._raw_pages(f"job/archive/{job}/"):
+            for key, record in page:
+                runs = _unpack(key, record.value)
+                if len(kept := {digest: run for digest, run in runs.items() if run[0] >= before}) < len(runs):
+                    await self._put_bucket(key, kept, record.version)
+
+    async def _put_bucket(self, key: str, runs: dict[bytes, tuple[int, bool]], revision: int | None) -> bool:
+        data = _ARCHIVE_FORMAT + b"".join(_ARCHIVED.pack(digest, *run) for digest, run in runs.items())
+        try:
+            await self._write(Write(key.encode(), data if runs else None, None, revision or 0))
+        except VersionConflictError:
+            return False
+        return True
+
+    # Resolutions and duplicates.
+
+    async def resolution(self, run: RunRecord, key: str, token: int) -> Resolution | None:
+        return await self._read(Resolution, keys.resolution_key(run, key, token))
+
+    async def resolve(self, run: RunRecord, key: str, token: int, resolution: Resolution) -> Resolution:
+        """Record how a call ended, and return the resolution that stands."""
+        while not await self._try_save(keys.resolution_key(run, key, token), replace(resolution, revision=0)):
+            if (first := await self.resolution(run, key, token)) is not None:
+                return first
+        return resolution
+
+    async def is_resolved(self, run: RunRecord) -> bool:
+        """Whether a resolution is waiting to be applied to this run."""
+        steps = run.current.steps.values()
+        return any([await self.resolution(run, step.key, each.token) for step in steps for each in step.intents])
+
+    async def wake_if_resolved(self, job: str, id: str) -> None:
+        """Make a run ready if a resolution is waiting for it. If it has an owner, the owner checks after its attempt."""
+        while (run := await self.load(job, slot(id))) is not None:
+            idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
+            if not idle or not await self.is_resolved(run):
+                return
+            with contextlib.suppress(VersionConflictError):
+                return await self.apply(run, states.resolved(run))
+
+    async def expire_resolutions(self, job: str, before: float, open_instances: set[str]) -> None:
+        prefix = f"job/resolution/{job}/"
+        for key, resolution in (await self._list(Resolution, prefix)).items():
+            if resolution.at < before and key.removeprefix(prefix).partition("/")[0] not in open_instances:
+                await self._delete(key)
+
+    async def add_duplicate(self, duplicate: Duplicate) -> None:
+        await self._try_save(f"job/duplicate/{duplicate.job}/{duplicate.key}", replace(duplicate, revision=0))
+
+    async def duplicates(self, job: str = "") -> list[Duplicate]:
+        found = await self._list(Duplicate, f"job/duplicate/{job}/" if job else "job/duplicate/")
+        return sorted(found.values(), key=lambda each: each.call.sent)
+
+    async def delete_duplicate(self, duplicate: Duplicate) -> None:
+        await self._delete(f"job/duplicate/{duplicate.job}/{duplicate.key}", duplicate.revision)
+
+    # The records of a job as a whole. ``write`` returns False if the record has changed since it was read.
+
+    async def read(self, kind: type[S], job: str) -> S | None:
+        return await self._read(kind, keys.FOLDERS[kind] + name_slot(job))
+
+    async def read_all(self, kind: type[S], problems: Problems | None = None) -> dict[str, S]:
+        """One kind of record for all jobs, by ``name_slot``."""
+        unreadable: Problems = []
+        folder = keys.FOLDERS[kind]
+        found = await self._list(kind, folder, unreadable)
+        if problems is not None:
+            problems += [(key.removeprefix(folder), error) for key, error in unreadable]
+        return {key.removeprefix(folder): record for key, record in found.items() if key != keys.DECLARED}
+
+    async def write(self, job: str, record: Registration | Cursor | History | Swept, persist: Persistence | None = None) -> bool:
+        return await self._try_save(keys.FOLDERS[type(record)] + name_slot(job), record, persist=persist)
+
+    async def register(self, wanted: Registration) -> None:
+        """Write a registration unless it is there already."""
+        while (found := await self.read(Registration, wanted.name)) != wanted:
+            if await self.write(wanted.name, replace(wanted, revision=found.revision if found else 0, unknown=found and found.unknown)):
+                return
+
+    async def forget(self, job: str, *, keep_control: bool = False) -> None:
+        """Delete the records of a job as a whole. Its runs stay."""
+        for kind, folder in reversed(keys.FOLDERS.items()):
+            if kind is not Control:
+                await self._delete(folder + name_slot(job))
+            elif not keep_control and await self._delete(folder + name_slot(job), message=self._carried(Message("control"))):
+                await self._controls_written()
+
+    async def record_history(self, job: str) -> None:
+        """Add the runs that this process has finished to the job's history."""
+        pending = self.shared.unrecorded[job]
+        while runs := list(pending):
+            history = await self.read(History, job) or History()
+            for run in runs:
+                history.add(run)
+            if await self.write(job, history):
+                for run in runs:
+                    with contextlib.suppress(ValueError):
+                        pending.remove(run)
+
+    # What operators want.
+
+    async def refresh_controls(self, max_age_s: float = 0.0) -> None:
+        """Read all jobs' controls and the declared losses again, if they are older than this or known to have changed."""
+        shared, began = self.shared, self.monotonic()
+        changes = shared.changes
+        if began - shared.read_at < max_age_s and changes == shared.changes_seen:
+            return
+        controls: dict[str, Control] = {}
+        declared: tuple[Loss, ...] = ()
+        async for page, _ in self._raw_pages(keys.CONTROL):
+            controls.update(readable(Control, [each for each in page if each[0] != keys.DECLARED]))
+            for key, record in page:
+                if key == keys.DECLARED:
+                    declared = _losses_in(decode(DeclaredLosses, key, record.value, record.version))
+        if (began, changes) >= (shared.read_at, shared.changes_seen):
+            shared.controls = {key.removeprefix(keys.CONTROL): control for key, control in controls.items()}
+            shared.declared, shared.read_at, shared.changes_seen = declared, began, changes
+
+    def control(self, job: str) -> Control:
+        """A job's control as of the last refresh. Do not change it."""
+        return self.shared.controls.get(name_slot(job)) or Control()
+
+    async def change_control(self, job: str, change: Callable[[Control], object]) -> None:
+        while True:
+            control = await self.read(Control, job) or Control()
+            change(control)
+            if await self._try_save(keys.CONTROL + name_slot(job), control, self._carried(Message("control"))):
+                return await self._controls_written()
+
+    async def declare_loss(self, since: float, copy: bool) -> None:
+        while True:
+            found = await self._read(DeclaredLosses, keys.DECLARED) or DeclaredLosses()
+            for each in found.losses:
+                each.first_version = each.first_version or found.revision
+            found.losses = [*found.losses, DeclaredLoss(since, self.now(), copy)][-DECLARED_KEPT:]
+            if await self._try_save(keys.DECLARED, found, self._carried(Message("control"))):
+                return await self._controls_written()
+
+    async def _controls_written(self) -> None:
+        self.shared.changes += 1
+        await self._sent(Message("control"))
+
+    async def losses(self) -> list[Loss]:
+        """The events in which writes may have been lost, oldest first. Raises Unavailable while the last one is undecided."""
+        noticed = self.backend.known_losses()
+        if noticed is None:
+            noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
+        return sorted((*noticed, *self.shared.declared), key=lambda loss: loss.until)
+
+    # Workers.
+
+    def new_worker_name(self) -> str:
+        return keys.WORKER_LEASE + self.new_id()
+
+    async def workers(self) -> dict[str, WorkerRecord]:
+        """The records of workers by the names of their leases, including those of dead workers that nobody has deleted yet."""
+        return {each.lease.name: each for each in (await self._list(WorkerRecord, "job/worker/")).values()}
+
+    async def live_workers(self) -> set[str]:
+        """The names of the workers' leases. This is a snapshot, which does not prove that a missing lease has ended."""
+        return {lease.name for lease in await self._leases(keys.WORKER_LEASE)}
+
+    async def is_held(self, owner: Owner) -> bool:
+        """The same kind of snapshot for one lease."""
+        state = await self._call(lambda backend, timeout_s: backend.state(owner.name.encode(), True, timeout_s))
+        return any(leader.token == owner.token for leader in state.leaders)
+
+    async def advertise(self, worker: WorkerRecord) -> None:
+        key, message = keys.worker_key(worker.lease.name), Message("workers")
+        while not await self._try_save(key, worker, self._carried(message)):
+            found = await self._get(key)
+            worker.revision = found.version if found else 0
+        await self._sent(message)
+
+    async def remove_worker(self, name: str) -> None:
+        """Delete the record of a worker whose lease has ended, and tell the others."""
+        message = Message("died", name=name)
+        if await self._delete(keys.worker_key(name), message=self._carried(message)):
+            await self._sent(message)
+
+    # Notifications.
+
+    async def notify(self, message: Message) -> None:
+        """Send a message on its own."""
+        backend, text = self.backend, str(message)
+        if backend.carries_messages or backend.promises.watches:
+            # A watch may see only the last value of a record, so consecutive messages go to different ones.
+            shared = self.shared
+            shared.notify_key = (shared.notify_key or int(self.random() * NOTIFY_KEYS)) % NOTIFY_KEYS + 1
+            key = f"{NOTIFY}{shared.notify_key}"
+            with contextlib.suppress(CoordinationError):
+                await self._write(Write(key.encode(), text.encode(), None, None, self._carried(message)))
+        else:
+            for listener in list(self.shared.listeners):
+                backend.loop.post(listener, text)
+
+    def _carried(self, message: Message | None) -> str:
+        return str(message) if message is not None and self.backend.carries_messages else ""
+
+    async def _sent(self, message: Message | None) -> None:
+        """Call this after a write that was meant to carry a message."""
+        if message is not None and not self.backend.carries_messages:
+            await self.notify(message)
+
+
+def _losses_in(found: DeclaredLosses) -> tuple[Loss, ...]:
+    return tuple(Loss(each.since, each.until, each.first_version or found.revision, each.copy) for each in found.losses)
+
+
+def _unpack(key: str, data: bytes) -> dict[bytes, tuple[int, bool]]:
+    if data[:1] != _ARCHIVE_FORMAT or len(data) % _ARCHIVED.size != 1:
+        raise Unreadable(f"the record {key!r} is not an archive that this release can read", "upgrade this process")
+    return {digest: (ended, cancelled) for digest, ended, cancelled in _ARCHIVED.iter_unpack(data[1:])}

@@ -1,0 +1,122 @@
+"""The keys of all records and leases that jobs use.
+
+==========================================  =====================================================================
+``job/run/JOB/ID``                          a ``RunRecord``, from the submission until the end of the retention
+``job/queue/JOB/TIME.BASE.RANDOM``          an ``Entry`` for a run that is ready, running or due soon
+``job/later/TIME.BASE.RANDOM/JOB``          an ``Entry`` for a run that is due later
+``job/parked/JOB/TIME.BASE.RANDOM``         an ``Entry`` for a run that waits for an operator
+``job/archive/JOB/HASH``                    hashes of older finished runs, on a backend with little room
+``job/resolution/JOB/INSTANCE/KEY/TOKEN``   a ``Resolution``, written once
+``job/duplicate/JOB/KEY``                   a ``Duplicate``
+``job/about/JOB``                           a ``Registration``
+``job/control/JOB``                         a ``Control``; ``job/control/.losses`` holds the ``DeclaredLosses``
+``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``History``
+``job/swept/JOB``                           a ``Swept``
+``job/worker/ID``                           a ``WorkerRecord``, which counts while the lease ``job/.worker/ID`` lasts
+``job/notify/N``                            the last message, on a backend whose writes cannot carry messages
+==========================================  =====================================================================
+
+No transaction spans two keys, so an open run keeps its entry by the order of the writes: first the new entry, then the run, which
+names it, and then the deletion of the old entry. ``BASE`` is the version of the run that this write expects. An entry that its run does
+not name can be deleted once the run has another version than that.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from tenure.core import arguments
+from tenure.core.errors import UsageError
+from tenure.jobs.records import Control, Cursor, History, Registration, RunRecord, Swept
+
+ID_MAX_CHARACTERS: Final = 255
+ARCHIVE_BUCKETS: Final = 16_384
+
+NOTIFY: Final = "job/notify/"
+QUEUE: Final = "job/queue/"
+LATER: Final = "job/later/"
+PARKED: Final = "job/parked/"
+CONTROL: Final = "job/control/"
+DECLARED: Final = CONTROL + ".losses"
+WORKER_LEASE: Final = "job/.worker/"
+_is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
+# Shorter than a hash, so that no id looks like the hash of another.
+_is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
+_entry_key: Final = re.compile(r"job/(?:later/|\w+/([^/]+)/)(\d+)\.(\d+)\.\w+(?:/([^/]+))?").fullmatch
+
+FOLDERS: Final[dict[type, str]] = {
+    Registration: "job/about/",
+    Control: CONTROL,
+    Cursor: "job/cursor/",
+    History: "job/history/",
+    Swept: "job/swept/",
+}
+
+
+def job_name(value: object) -> str:
+    if not isinstance(value, str) or not _is_job_name(value):
+        hint = "use 1 to 100 characters of A-Z a-z 0-9 _ - : . and begin with a letter or digit"
+        raise UsageError(f"{arguments.shown(value)} is not a valid name for a job", hint)
+    return value
+
+
+def slot(id: object) -> str:
+    """The part of a key that stands for a run's id, which may be any string."""
+    if not isinstance(id, str) or not id:
+        raise UsageError(f"run id must be a non-empty string, got {arguments.shown(id)}", 'for example, "order-17"')
+    return id if _is_plain_id(id) else _hashed(id)
+
+
+def name_slot(name: str) -> str:
+    """The same for the name of a job. The entries of other schedulers can have any string as their name."""
+    return name if _is_job_name(name) else _hashed(name)
+
+
+def _hashed(text: str) -> str:
+    return sha256(text.encode("utf-8", "surrogatepass")).hexdigest()
+
+
+def run_lease_name(job: str, id: str) -> str:
+    return f"job/{job}/{slot(id)}"
+
+
+def is_run_lease_of(job: str, name: str) -> bool:
+    return name.startswith(f"job/{job}/")
+
+
+def is_worker_lease(name: str) -> bool:
+    return name.startswith(WORKER_LEASE)
+
+
+class EntryKey(NamedTuple):
+    """What the key of an entry says. ``time`` is when the run is due, or when it was submitted."""
+
+    job: str
+    time: float
+    base: int
+
+    @classmethod
+    def of(cls, key: str) -> EntryKey | None:
+        found = _entry_key(key)
+        return found and cls(found[1] or found[4] or "", int(found[2]) / 1000, int(found[3]))
+
+
+def is_queued(entry: str | None) -> bool:
+    return entry is not None and entry.startswith(QUEUE)
+
+
+def resolution_key(run: RunRecord, key: str, token: int) -> str:
+    return f"job/resolution/{run.job}/{run.instance}/{key}/{token}"
+
+
+def worker_key(lease_name: str) -> str:
+    return "job/worker/" + lease_name.removeprefix(WORKER_LEASE)
+
+
+def bucket(job: str, id: str) -> tuple[str, bytes]:
+    digest = sha256(slot(id).encode()).digest()
+    return f"job/archive/{job}/{int.from_bytes(digest[-4:], 'big') % ARCHIVE_BUCKETS:x}", digest[:8]
+
+

@@ -1,0 +1,62 @@
+"""The notifications that workers receive."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Literal, NamedTuple
+
+from tenure.jobs.records import RunRecord
+from tenure.jobs.storage.keys import is_queued, slot
+
+
+class Ready(NamedTuple):
+    """What a worker needs to know about a run in order to decide whether and when to claim it."""
+
+    entry: str
+    slot: str
+    version: int
+    due: float
+    bypassed_pause: int | None
+
+    @classmethod
+    def of(cls, entry: str, run: RunRecord) -> Ready:
+        due = 0.0 if run.state == "ready" else run.wake_at or 0.0
+        return cls(entry, slot(run.id), run.version, due, run.bypassed_pause)
+
+
+class Message(NamedTuple):
+    """A notification to all workers. Losing one only costs time.
+
+    ``"ready"`` has a ``run``. ``"cancel"`` names a run's slot, and ``"died"`` a worker's lease. ``"control"`` and ``"workers"`` say
+    that those records have changed.
+    """
+
+    kind: Literal["ready", "cancel", "control", "workers", "died"]
+    job: str = ""
+    name: str = ""
+    run: Ready | None = None
+
+    def __str__(self) -> str:
+        run = self.run
+        more = () if run is None else (run.entry, run.slot, run.version, run.due, run.bypassed_pause or 0)
+        return ",".join(map(str, (self.kind, self.job, self.name, *more)))
+
+    @classmethod
+    def parse(cls, text: str) -> Message | None:
+        """Returns None for a message that this release does not know."""
+        with contextlib.suppress(ValueError):
+            kind, job, name, *more = text.split(",")
+            if kind == "ready":
+                entry, run_slot, version, due, pause = more[:5]
+                return cls("ready", job, name, Ready(entry, run_slot, int(version), float(due), int(pause) or None))
+            if kind == "cancel" or kind == "control" or kind == "workers" or kind == "died":
+                return cls(kind, job, name)
+        return None
+
+
+def ready_message(run: RunRecord) -> Message | None:
+    if run.entry is None or not is_queued(run.entry):
+        return None
+    return Message("ready", run.job, run=Ready.of(run.entry, run))
+
+

@@ -1,0 +1,1 @@
+"""Finds the runs that a process should execute, and hands them to the executor."""

@@ -1,0 +1,520 @@
+"""Serves all jobs that a process has started with one ``lease_time``, under one lease.
+
+It runs on the backend's I/O thread, and only hands attempts to the jobs' own threads or event loops. Notifications tell it about new
+runs and operators' commands. They can get lost, so it also polls, slowly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from tenure.core.backend import Backend
+from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.errors import LossReason, Unavailable, VersionConflictError
+from tenure.core.runtime.env import Timer
+from tenure.electors.context import AnyLease
+from tenure.jobs import states, sweep
+from tenure.jobs.claim import Claim, owner_of
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import Entry, Owner, WorkerRecord
+from tenure.jobs.worker.roster import Roster
+from tenure.jobs.worker.served import Served, complain
+from tenure.jobs.storage import NOTIFY, SOON_S, JobStorage, Message, is_queued, slot
+from tenure.jobs.ticker import register
+
+log = logging.getLogger(__name__)
+
+# Seconds between two polls of the queue while notifications work. Without them, it is a share of ``promises.poll_interval``.
+POLL_S: Final = 5.0
+POLL_SHARE: Final = 0.2
+POLL_MIN_S: Final = 0.05
+ROSTER_S: Final = 10.0
+RETRY_S: Final = 1.0
+# Runs that are due later move to the queue in time, because this is well below ``SOON_S``.
+PROMOTE_S: Final = 50.0
+# A run that is still executing after this long is marked in its entry.
+MARK_AFTER_S: Final = 1.0
+HISTORY_S: Final = 2.0
+# While one job has a backlog, a poll lists the queues of so many other jobs.
+JOBS_PER_POLL: Final = 4
+# A burst of notifications through ``records.watch`` may have overwritten one of them.
+BURST_S: Final = 0.25
+SKEW_WARNED_S: Final = 30.0
+
+_dispatchers: Final[WeakKeyDictionary[Backend, dict[float, Dispatcher]]] = WeakKeyDictionary()
+
+
+def serve(served: Served) -> None:
+    """Start to serve a job. Any thread may call this. It returns immediately."""
+    coordinator, lease_time = served.job.storage.coordinator.aio, served.job.lease_time
+    backend = coordinator._backend
+
+    def add() -> None:
+        if backend.loop.closing:
+            served.gone.set_result(None)
+            return
+        running = _dispatchers.setdefault(backend, {})
+        dispatcher = running.get(lease_time) or running.setdefault(lease_time, Dispatcher(coordinator, lease_time))
+        dispatcher.add(served)
+
+    if not backend.loop.post(add):
+        served.gone.set_result(None)
+
+
+class _Session:
+    """The ``Worker`` for one lease of the dispatcher."""
+
+    def __init__(self, dispatcher: Dispatcher, lease: AnyLease) -> None:
+        self._dispatcher, self._post = dispatcher, dispatcher.backend.loop.post
+        self.lease = lease
+        self.record = WorkerRecord(owner_of(lease), lease.node_id)
+        self.controls_age_s = 0.0
+
+    def is_alive(self, owner: Owner) -> bool | None:
+        return self._dispatcher.roster.is_alive(owner)
+
+    def began(self, claim: Claim) -> None:
+        self._post(self._dispatcher.began, claim, claim.run.entry)
+
+    def ended(self, claim: Claim) -> None:
+        self._post(self._dispatcher.ended, claim)
+
+
+class Dispatcher:
+    """The ``Host`` of its jobs. Create and use it on the I/O thread."""
+
+    def __init__(self, coordinator: AsyncCoordinator, lease_time: float) -> None:
+        self.storage, self.backend = JobStorage(coordinator), coordinator._backend
+        self.roster = Roster(self.storage, self._workers_changed)
+        self.executing: dict[tuple[str, str], tuple[str | None, list[Callable[[], object]]]] = {}
+        self._coordinator, self._lease_time = coordinator, lease_time
+        self._served: list[Served] = []
+        self._leaving: list[Served] = []
+        self._session: _Session | None = None
+        # When each claim's entry is to be marked, and whether ``began`` has entered it in ``executing``.
+        self._claims: dict[Claim, tuple[float, bool]] = {}
+        self._abandoned: list[Claim] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._background: dict[str, tuple[object, asyncio.Task[Any]]] = {}
+        self._due = dict.fromkeys(("roster", "queue", "promote"), 0.0) | dict.fromkeys(("mark", "history"), math.inf)
+        self._alarm = asyncio.Event()
+        self._wake_at = math.inf
+        self._timer: Timer | None = None
+        self._last_message = -math.inf
+        self._last_wall = 0.0
+        self._skewed = self._closed = False
+        self._losses: object = None
+        self._unsubscribe = self._subscribe()
+        self.backend.loop.open_calls[self] = None
+        self.spawn(self._run())
+
+    # Jobs come and go.
+
+    def add(self, served: Served) -> None:
+        served.attach(self)
+        self._served.append(served)
+        self._soon("queue")
+
+    def idle(self, served: Served) -> None:
+        if served.stopping and not served.busy and served in self._served:
+            served.stop_timer()
+            self._served.remove(served)
+            self._leaving.append(served)
+        if served.stopping:
+            self._alarm.set()
+        if self._closed and not any(each.busy for each in self._served):
+            self._end()
+
+    def close(self) -> None:
+        """The coordinator is closing. The lease is released as soon as no attempt runs under it."""
+        self._closed = True
+        self._leave()
+        for task in self._tasks:
+            task.cancel()
+        if not any(each.busy for each in self._served):
+            self._end()
+
+    def _leave(self) -> None:
+        running = _dispatchers.get(self.backend, {})
+        if running.get(self._lease_time) is self:
+            del running[self._lease_time]
+            self._unsubscribe()
+        for served in self._served:
+            served.stop_timer()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _end(self) -> None:
+        self.backend.loop.open_calls.pop(self, None)
+        if self._session is not None:
+            self._session.lease.release_soon()
+        self._session = None
+        for served in (*self._served, *self._leaving):
+            served.gone.set_result(None)
+        self._served, self._leaving = [], []
+
+    # What jobs and executors call.
+
+    @property
+    def worker(self) -> _Session | None:
+        session = self._session
+        return None if session is None or self._closed or session.lease._state.over() else session
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[Any]:
+        task = asyncio.get_running_loop().create_task(work, name="tenure jobs")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def done_with(self, job: str, run_slot: str) -> None:
+        for callback in self.executing.pop((job, run_slot), (None, []))[1]:
+            callback()
+        if self._abandoned:
+            self._alarm.set()
+
+    def began(self, claim: Claim, entry: str | None) -> None:
+        key = (claim.run.job, claim.slot)
+        self._claims[claim] = (self.storage.monotonic() + MARK_AFTER_S, key not in self.executing)
+        self.executing.setdefault(key, (entry, []))
+        self._soon("mark", MARK_AFTER_S)
+
+    def ended(self, claim: Claim) -> None:
+        if not claim.settled:
+            self._abandoned.append(claim)
+        if self._claims.pop(claim)[1]:
+            self.done_with(claim.run.job, claim.slot)
+        self._soon("history", HISTORY_S)
+
+    # Notifications.
+
+    def _subscribe(self) -> Callable[[], object]:
+        if self.backend.carries_messages:
+            return self.backend.subscribe(self._heard)
+        listeners = self.storage.shared.listeners
+        listeners.append(self._heard)
+        return lambda: listeners.remove(self._heard)
+
+    @property
+    def _watches(self) -> bool:
+        return not self.backend.carries_messages and self.backend.promises.watches
+
+    async def _watch_messages(self, after: int) -> None:
+        async with self._coordinator.records.watch(NOTIFY) as watch:
+            async for _, record in watch:
+                if record is not None and record.version > after:
+                    if self.storage.monotonic() - self._last_message < BURST_S / 10:
+                        self._soon("queue", BURST_S)
+                    self._last_message = self.storage.monotonic()
+                    self._heard(record.value.decode("ascii", "replace"))
+
+    def _heard(self, text: str) -> None:
+        message = Message.parse(text)
+        if not text or (message is not None and message.kind == "control"):
+            self.storage.shared.changes += 1
+            self._alarm.set()
+        if message is None:
+            if not text:
+                self._soon("queue")
+                self._soon("roster")
+        elif message.run is not None:
+            for served in self._served:
+                if served.job.name == message.job:
+                    served.notified(message.run)
+        elif message.kind == "cancel":
+            for claim in self._claims:
+                if (claim.run.job, claim.slot) == (message.job, message.name) and claim.token:
+                    self.spawn(self._guarded(claim.is_current(self.storage)))
+        elif message.kind == "died":
+            self.roster.died(message.name)
+        elif message.kind == "workers":
+            self._soon("roster")
+
+    def _workers_changed(self, jobs_left: set[str]) -> None:
+        for served in self._served:
+            if served.job.name in jobs_left:
+                served.reconsider()
+                if served.registered and served.job.plan is not None:
+                    # It may have had another schedule.
+                    served.registered = False
+        self._soon("queue")
+
+    # The main loop.
+
+    def _soon(self, chore: str, delay_s: float = 0.0) -> None:
+        at = self.storage.monotonic() + delay_s
+        if at < self._due[chore]:
+            self._due[chore] = at
+            self._wake(at)
+
+    def _wake(self, at: float) -> None:
+        if at < self._wake_at and not self._closed:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._wake_at = at
+            if (delay_s := at - self.storage.monotonic()) <= 0:
+                self._alarm.set()
+            else:
+                self._timer = self.backend.loop.call_later(delay_s, self._alarm.set)
+
+    async def _run(self) -> None:
+        while True:
+            self._alarm.clear()
+            self._wake_at = math.inf
+            for served in list(self._served):
+                if served.stopping and not served.busy:
+                    self.idle(served)
+            if not self._served:
+                break
+            worked = await self._guarded(self._round())
+            leaving, self._leaving = self._leaving, []
+            for served in leaving:
+                await self._guarded(self.storage.record_history(served.job.name))
+                served.gone.set_result(None)
+            if worked:
+                self._wake(min(self._due.values()))
+            else:
+                self._alarm.clear()
+                self._wake_at = math.inf
+                self._wake(self.storage.monotonic() + min(RETRY_S, self._lease_time / 10))
+            if not any(served.stopping and not served.busy for served in self._served) and self._served:
+                await self._alarm.wait()
+        await self._farewell()
+
+    async def _farewell(self) -> None:
+        self._leave()
+        for task in self._tasks - {asyncio.current_task()}:
+            task.cancel()
+        try:
+            if (session := self._session) is not None:
+                await self.storage.release(session.lease)
+                await self._guarded(self.storage.remove_worker(session.lease.name))
+            for served in self._leaving:
+                await self._guarded(self.storage.record_history(served.job.name))
+        finally:
+            self._end()
+
+    async def _guarded(self, work: Awaitable[object], name: str = "") -> bool:
+        try:
+            await work
+        except Exception as error:
+            complain(self.storage, name or ",".join(sorted({each.job.name for each in self._served})[:3]), error)
+            return False
+        return True
+
+    async def _round(self) -> None:
+        session = self.worker or await self._new_session()
+        self._check_clocks()
+        hears = self.backend.hears_others() or self._watches
+        poll_s = POLL_S if hears else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
+        session.controls_age_s = 2 * poll_s if hears else poll_s
+        await self.storage.refresh_controls(0.9 * poll_s)
+        await self._register()
+        await self._advertise(session)
+        if self._watches:
+            after = session.record.revision
+            self._keep_running("messages", True, lambda: self._watch_messages(after))
+        await self._chore("roster", ROSTER_S, self._refresh_roster)
+        watched = self.roster.next_worker()
+        self._keep_running("neighbour", watched, lambda: self.roster.watch(watched or ""))
+        for served in self._served:
+            served.follow(self.storage.control(served.job.name))
+        await self._clear_abandoned()
+        await self._chore("queue", poll_s, self._poll)
+        await self._chore("mark", math.inf, self._mark_claims)
+        await self._chore("history", math.inf, self._record_history)
+        await self._chore("promote", PROMOTE_S, self._start_promoting)
+        self._start_sweep()
+
+    async def _chore(self, name: str, every_s: float, work: Callable[[], Awaitable[None]]) -> None:
+        if (now := self.storage.monotonic()) >= self._due[name]:
+            self._due[name] = now + every_s * (1 - self.storage.random() / 10)
+            try:
+                await work()
+            except BaseException:
+                self._due[name] = now
+                raise
+
+    def _keep_running(self, name: str, subject: object, work: Callable[[], Awaitable[None]]) -> None:
+        """Keep one background task for this subject, or none if it is None. A task that has ended is started again."""
+        before, task = self._background.get(name, (None, None))
+        if task is not None and before != subject:
+            task.cancel()
+        if subject is not None and (task is None or task.done() or before != subject):
+            self._background[name] = (subject, self.spawn(self._guarded(work())))
+        elif subject is None:
+            self._background.pop(name, None)
+
+    # The lease.
+
+    async def _new_session(self) -> _Session:
+        """A worker that has lost its lease abandons all its claims, and takes a new name."""
+        if self._session is not None:
+            self._session.lease.release_soon()
+            self._session = None
+        lease = await self.storage.acquire(self.storage.new_worker_name(), self._lease_time)
+        if lease is None:
+            raise Unavailable("the worker's lease was not granted", "it asks again under another name")
+        self._session = _Session(self, lease)
+        lease.lost.on_set(lambda: self.backend.loop.run_or_post(self._alarm.set))
+        self.roster.joined(lease.name)
+        self._start_over()
+        return self._session
+
+    def _start_over(self) -> None:
+        """The store may have lost anything that this worker has written."""
+        self.storage.shared.changes += 1
+        for served in self._served:
+            served.registered = None if served.registered is None else False
+        self._soon("roster")
+        self._soon("queue")
+
+    def _check_clocks(self) -> None:
+        wall, server = self.storage.clocks()
+        if (skewed := abs(wall - server) > SKEW_WARNED_S) and not self._skewed:
+            log.warning("job.clock_skew ahead_s=%.0f hint=this machine's clock differs from the server's", wall - server)
+        if min(wall, server) < self._last_wall - 1.0:
+            for served in self._served:
+                served.clock_went_back()
+        self._skewed, self._last_wall = skewed, min(wall, server)
+
+    # Chores.
+
+    async def _register(self) -> None:
+        losses = self.backend.known_losses()
+        if losses is not None and losses != self._losses:
+            if self._losses is not None:
+                self._start_over()
+                self._keep_running("repair", losses, self._repair)
+            self._losses = losses
+        waiting = [served for served in self._served if not served.registered and not served.stopping]
+        done = await asyncio.gather(*(self._guarded(self._register_one(each), each.job.name) for each in waiting))
+        if any(done):
+            self._soon("queue")
+
+    async def _register_one(self, served: Served) -> None:
+        job, first = served.job, served.registered is None
+        await register(job, self.storage, first=first)
+        served.sweep_at = await sweep.next_turn(job, self.storage)
+        served.registered = True
+        if first and not job.accept_lost_writes and not job.single_attempt:
+            promises = self.backend.promises
+            if promises.records == "may_lose_writes":
+                log.warning(
+                    "job.may_lose_writes name=%s store=%s hint=steps without key_ttl will be refused unless the job has "
+                    "accept_lost_writes=True",
+                    job.name,
+                    promises.store,
+                )
+
+    async def _advertise(self, session: _Session) -> None:
+        jobs: dict[str, int] = {}
+        for served in self._served:
+            if served.registered is not None and not served.stopping:
+                jobs[served.job.name] = max(served.job.version, jobs.get(served.job.name, 0))
+        if jobs != session.record.jobs or not session.record.revision:
+            record = replace(session.record, jobs=jobs)
+            await self.storage.advertise(record)
+            session.record = record
+
+    async def _refresh_roster(self) -> None:
+        if not await self.roster.refresh() and self._session is not None:
+            self._session.record.revision = 0
+            self._start_over()
+
+    async def _poll(self) -> None:
+        """The first page of the whole queue usually is all of it."""
+        storage = self.storage
+        began, wanting = storage.now(), [served for served in self._served if served.wants_runs]
+        by_job: defaultdict[str, list[Entry]] = defaultdict(list)
+        # The names of the jobs whose entries are all on the page sort before this one.
+        complete_before = "~"
+        async for entries, last in storage.queue():
+            for entry in entries:
+                by_job[entry.run.job].append(entry)
+            if not last:
+                complete_before = entries[-1].run.job + "/" if entries and self.backend.lists_in_order else ""
+            break
+        others = []
+        for served in wanting:
+            if served.job.name + "/" < complete_before:
+                listing = served.finder.begin_listing(began)
+                served.finder.sift(listing, by_job[served.job.name])
+                served.finder.end_listing(listing, storage.now(), complete=True)
+            else:
+                others.append(served)
+        for served in sorted(others, key=lambda each: each.finder.listed_at)[:JOBS_PER_POLL]:
+            served.list_now()
+        for served in self._served:
+            served.dispatch()
+
+    async def _clear_abandoned(self) -> None:
+        """Give up the claims of attempts that could not save how they ended, or whose claiming write got no answer."""
+        for claim in list(self._abandoned):
+            key = (claim.run.job, claim.slot)
+            if self._session is not None and claim.worker_lease is self._session.lease:
+                if key in self.executing:
+                    continue
+                self.executing[key] = (None, [])
+                try:
+                    await self._clear(claim)
+                finally:
+                    self.done_with(*key)
+            self._abandoned.remove(claim)
+
+    async def _clear(self, claim: Claim) -> None:
+        storage = self.storage
+        while (run := await storage.load(claim.run.job, claim.slot)) is not None and not run.finished:
+            with contextlib.suppress(VersionConflictError):
+                if run.owner == claim.owner:
+                    await storage.apply(run, states.abandoned(run))
+                elif run.owner is None and run.revision == claim.run.revision:
+                    # The claim may still arrive. A new version makes it fail.
+                    await storage.apply(run, states.requeued(run))
+                elif run.revision == claim.run.revision:
+                    await storage.save(run)
+                elif run.owner is None:
+                    await storage.announce(run)
+                return
+
+    async def _mark_claims(self) -> None:
+        now = self.storage.monotonic()
+        for claim, (at, entered) in list(self._claims.items()):
+            if at > now or not claim.token:
+                self._soon("mark", at - now if at > now else MARK_AFTER_S)
+            elif claim in self._claims and (entry := claim.run.entry) is not None and claim.run.owner is not None:
+                self._claims[claim] = (math.inf, entered)
+                await self.storage.mark_claimed(entry, claim.owner)
+
+    async def _record_history(self) -> None:
+        for name in {served.job.name for served in self._served}:
+            await self._guarded(self.storage.record_history(name), name)
+
+    async def _start_promoting(self) -> None:
+        self._keep_running("promote", True, lambda: sweep.promote(self.storage))
+
+    def _start_sweep(self) -> None:
+        now = self.storage.earliest()
+        due = [each for each in self._served if each.sweep_at <= now or sweep.is_crowded(self.storage, each.attempts)]
+        if due and not ("sweep" in self._background and not self._background["sweep"][1].done()):
+            served = min(due, key=lambda each: each.sweep_at)
+            self._keep_running("sweep", served, lambda: self._sweep(served))
+
+    async def _sweep(self, served: Served) -> None:
+        crowded, served.attempts = sweep.is_crowded(self.storage, served.attempts), 0
+        served.sweep_at = self.storage.earliest() + sweep.interval(served.job)
+        await sweep.sweep_if_due(served.job, self.storage, early=crowded)
+
+    async def _repair(self) -> None:
+        """A write of a run may have survived a loss without the entry that was written just before it."""
+        for served in list(self._served):
+            await sweep.sweep_if_due(served.job, self.storage, early=True)
+
+

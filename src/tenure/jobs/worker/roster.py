@@ -1,0 +1,91 @@
+"""The live workers, as one of them sees them.
+
+Each worker waits for the lease of the next one in the order of their names. So a death is noticed as soon as the lease ends, at the
+cost of one waiter per worker, and whoever notices it tells the others.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from tenure.jobs.executor import PROBE_LEASE_S, has_ended
+from tenure.jobs.records import Owner, WorkerRecord
+from tenure.jobs.storage import JobStorage, is_worker_lease
+
+DEAD_KEPT: Final = 1024
+WATCH_S: Final = 3600.0
+
+
+class Roster:
+    """Only ``is_alive`` may be called from other threads.
+
+    Args:
+        changed: called when workers have come or gone, with the jobs of those that have gone.
+
+    Attributes:
+        own: the name of this worker's lease.
+    """
+
+    def __init__(self, storage: JobStorage, changed: Callable[[set[str]], object]) -> None:
+        self._storage, self._changed = storage, changed
+        self._alive: dict[str, WorkerRecord] = {}
+        self._dead: OrderedDict[str, None] = OrderedDict()
+        self._lines: dict[tuple[str, int], list[str]] = {}
+        self.own = ""
+
+    def is_alive(self, owner: Owner) -> bool | None:
+        """See ``Worker.is_alive``."""
+        return True if owner.name in self._alive else False if owner.name in self._dead else None
+
+    def rank(self, job: str, version: int, spread_by: str) -> int:
+        """This worker's place in line among those that have at least this version of the job."""
+        if (line := self._lines.get((job, version))) is None:
+            able = {name for name, worker in self._alive.items() if worker.jobs.get(job, 0) >= version}
+            line = self._lines[job, version] = sorted({*able, self.own})
+        return 0 if len(line) == 1 else (line.index(self.own) - zlib.crc32(spread_by.encode())) % len(line)
+
+    def next_worker(self) -> str | None:
+        """The worker that this one watches."""
+        others = sorted(self._alive.keys() - {self.own})
+        return next((name for name in others if name > self.own), others[0] if others else None)
+
+    def joined(self, name: str) -> None:
+        """This worker has a new lease."""
+        self.own, self._lines = name, {}
+
+    async def refresh(self) -> bool:
+        """Read the workers again, and remove those that have died. Returns whether this worker's own record was there."""
+        records, live = await self._storage.workers(), await self._storage.live_workers()
+        for name in records.keys() - live - {self.own}:
+            if is_worker_lease(name) and (name in self._dead or await has_ended(self._storage, records[name].lease)):
+                await self._bury(name)
+        alive = {name: worker for name, worker in records.items() if name in live and name not in self._dead}
+        if alive != self._alive:
+            gone = {job for name in self._alive.keys() - alive.keys() for job in self._alive[name].jobs}
+            self._alive, self._lines = alive, {}
+            self._changed(gone)
+        return self.own in records
+
+    async def watch(self, name: str) -> None:
+        """Return when this worker has died."""
+        while (lease := await self._storage.acquire(name, PROBE_LEASE_S, WATCH_S)) is None:
+            pass
+        lease.release_soon()
+        await self._bury(name)
+
+    async def _bury(self, name: str) -> None:
+        self.died(name)
+        await self._storage.remove_worker(name)
+
+    def died(self, name: str) -> None:
+        """The lease has certainly ended, and its name is never used again."""
+        if name not in self._dead:
+            self._dead[name] = None
+            if len(self._dead) > DEAD_KEPT:
+                self._dead.popitem(last=False)
+            worker = self._alive.get(name)
+            self._alive, self._lines = {each: found for each, found in self._alive.items() if each != name}, {}
+            self._changed(set(worker.jobs) if worker else set())

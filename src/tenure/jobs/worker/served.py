@@ -1,0 +1,293 @@
+"""One started job in its dispatcher: it fills the job's slots with runs and ticks. Everything here runs on the I/O thread."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import logging
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, Protocol, TypeVar
+
+from tenure.core.errors import CoordinationError
+from tenure.core.runtime.env import Timer
+from tenure.jobs.claim import Worker
+from tenure.jobs.definition import Definition
+from tenure.jobs.executor import Outcome, work_on
+from tenure.jobs.worker.finder import Finder
+from tenure.jobs.records import Control
+from tenure.jobs.worker.roster import Roster
+from tenure.jobs.storage import JobStorage, Ready
+from tenure.jobs.ticker import Tick, tick
+from tenure.jobs.times import ms_of
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+# Each worker further back in line looks at a scheduled time this much later, up to the second time.
+TICK_STAGGER_S: Final = 0.05
+TICK_STAGGER_MAX_S: Final = 1.0
+# The pause after an error, or while another worker holds the job, doubles between these bounds.
+PAUSE_MIN_S: Final = 0.1
+PAUSE_MAX_S: Final = 2.0
+# A listing does not go on to runs that are due later than this.
+LOOK_AHEAD_S: Final = 30.0
+
+
+class Runner(Protocol):
+    """The threads or the event loop on which a job's function runs."""
+
+    @property
+    def alive(self) -> bool: ...
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
+        """Run ``work`` soon, or call ``skipped`` if that is no longer possible."""
+
+
+class Host(Protocol):
+    """What a job needs from its dispatcher.
+
+    Attributes:
+        executing: by job and slot, the entry of each run that this process is working on, and what to call when it has finished.
+    """
+
+    storage: JobStorage
+    roster: Roster
+    executing: dict[tuple[str, str], tuple[str | None, list[Callable[[], object]]]]
+
+    @property
+    def worker(self) -> Worker | None:
+        """None while the dispatcher has no lease."""
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> object: ...
+    def done_with(self, job: str, run_slot: str) -> None: ...
+    def idle(self, served: Served) -> None:
+        """A job has finished a run or a tick."""
+
+
+class Served:
+    """A job and what its dispatcher knows about it.
+
+    Attributes:
+        registered: whether the job is in the list of all jobs. None: it has never been, since it was started.
+        attempts: how many it has made since its last sweep.
+        gone: done when the dispatcher no longer serves the job.
+    """
+
+    host: Host
+    finder: Finder
+
+    def __init__(self, job: Definition, runner: Runner) -> None:
+        self.job, self.runner = job, runner
+        self._post = job.storage.backend.loop.post
+        self.gone: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self.registered: bool | None = None
+        self.sweep_at = math.inf
+        self.busy = 0
+        self.attempts = 0
+        self._control = Control()
+        self._timer: Timer | None = None
+        self._listing = False
+        self._resume_at = 0.0
+        self._pause_s = 0.0
+        self._tick_at = math.inf if job.plan is None else 0.0
+        self._tick_pause_s = 0.0
+        self._ticked_last = False
+        self._waiting_since_ms = 0
+
+    def attach(self, host: Host) -> None:
+        self.host = host
+        random = None if self.job.resources else host.storage.random
+        self.finder = Finder(self._rank, host.roster.is_alive, random)
+        self._waiting_since_ms = ms_of(host.storage.earliest())
+
+    def _rank(self, run: Ready) -> int | None:
+        job = self.job
+        if run.version > job.version or self._control.holds_back(job.version, run.bypassed_pause):
+            return None
+        # Runs that exclude each other go to the same worker, which keeps them in order.
+        spread_by = job.name if job.resources else run.entry
+        return self.host.roster.rank(job.name, max(run.version, self._control.below), spread_by)
+
+    @property
+    def stopping(self) -> bool:
+        return self.job.stopping.is_set() or not self.runner.alive
+
+    @property
+    def wants_runs(self) -> bool:
+        """Only a scheduled job can have a run that bypasses a pause."""
+        held_back = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
+        return self.registered is not None and not self.stopping and not held_back
+
+    # Events.
+
+    def follow(self, control: Control) -> None:
+        if control != self._control:
+            self._control = control
+            self.finder.list_at = 0.0
+            self.reconsider()
+
+    def reconsider(self) -> None:
+        self.finder.forget()
+        self._resume_at = self._pause_s = self._tick_pause_s = 0.0
+        if self.job.plan is not None:
+            self._tick_at = min(self._tick_at, self.host.storage.earliest() + self._stagger_s(0))
+        self.dispatch()
+
+    def notified(self, run: Ready) -> None:
+        self.finder.notified(run, self.host.storage.now())
+        self.dispatch()
+
+    def stop(self) -> None:
+        """Tell the dispatcher that ``job.stopping`` is set. Any thread may call this."""
+
+        def tell() -> None:
+            if not self.gone.done():
+                self.host.idle(self)
+
+        self._post(tell)
+
+    def stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # Filling the slots.
+
+    def dispatch(self) -> None:
+        self.stop_timer()
+        host, worker = self.host, self.host.worker
+        if worker is None or self.registered is None or self.stopping:
+            return
+        storage = host.storage
+        if (pause_s := self._resume_at - storage.monotonic()) <= 0:
+            while self.busy < self.job.concurrency and self._start_one(worker):
+                pass
+            if self.busy >= self.job.concurrency:
+                return
+            if self.finder.list_at <= storage.now():
+                self.list_now()
+            next_run_s = math.inf if self._listing else self.finder.next_at - storage.now()
+            pause_s = min(next_run_s, self._tick_at - storage.earliest())
+        if pause_s < math.inf:
+            self._timer = storage.backend.loop.call_later(max(0.001, pause_s), self.dispatch)
+
+    def _start_one(self, worker: Worker) -> bool:
+        """Ticks and queued runs take turns, so neither can starve the other."""
+        ticks = self._tick_at <= self.host.storage.earliest()
+        run = None if ticks and not self._ticked_last else self._take()
+        if run is not None:
+            self.host.executing[self.job.name, run.slot] = (run.entry, [])
+            self._execute(lambda: work_on(self.job, worker, run.slot, run.entry), lambda found: self._worked(run, found))
+        elif ticks:
+            self._tick_at, since_ms = math.inf, self._waiting_since_ms
+            self._execute(lambda: tick(self.job, worker, since_ms), self._ticked)
+        self._ticked_last = run is None and (ticks or self._ticked_last)
+        return run is not None or ticks
+
+    def _take(self) -> Ready | None:
+        storage = self.host.storage
+        while (run := self.finder.take(storage.now())) is not None:
+            if (executing := self.host.executing.get((self.job.name, run.slot))) is None:
+                return run
+            if executing[0] != run.entry:
+                # The attempt that has written this entry is about to return.
+                executing[1].append(lambda run=run: self.notified(run))  # type: ignore[misc]  # mypy cannot infer a default
+        return None
+
+    def _execute(self, work: Callable[[], Awaitable[T]], done: Callable[[T | None], object]) -> None:
+        """Run ``work`` in one of the job's slots. ``done`` gets None if it has raised."""
+        post = self._post
+
+        def finish(result: T | None) -> None:
+            self.busy -= 1
+            done(result)
+            self.dispatch()
+            self.host.idle(self)
+
+        async def guarded() -> None:
+            result = None
+            try:
+                result = await work()
+            except Exception as error:
+                complain(self.job.storage, self.job.name, error)
+            finally:
+                post(finish, result)
+
+        self.busy += 1
+        self.runner.spawn(guarded, lambda: post(finish, None))
+
+    def _worked(self, run: Ready, outcome: Outcome | None) -> None:
+        now = self.host.storage.now()
+        if outcome is None or outcome.kind == "blocked":
+            # A job that shares a resource has waited in line, and must get back in line to have its turn.
+            self._pause(0.0 if outcome is not None and self.job.queues else self._pause_s)
+            self.finder.considered(run, now, attempted=False, owner=None)
+            if outcome is not None:
+                self.finder.put_back(run, now)
+            else:
+                self.finder.list_at = min(self.finder.list_at, now + PAUSE_MAX_S)
+        else:
+            self._pause_s = 0.0
+            self.attempts += outcome.kind == "attempted"
+            self.finder.considered(run, now, attempted=outcome.kind == "attempted", owner=outcome.owner)
+        self.host.done_with(self.job.name, run.slot)
+
+    def _pause(self, last_s: float) -> None:
+        self._pause_s = _longer(last_s)
+        self._resume_at = self.host.storage.monotonic() + self._pause_s
+
+    def _ticked(self, result: Tick | None) -> None:
+        plan, storage = self.job.plan, self.host.storage
+        assert plan is not None
+        now = storage.earliest()
+        if result is None or result.outcome.kind in ("attempted", "blocked"):
+            self._waiting_since_ms = ms_of(now)
+        if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):
+            self._tick_pause_s = _longer(0.0 if result is not None and self.job.queues else self._tick_pause_s)
+            at = min(now + self._tick_pause_s, plan.after(ms_of(now)) / 1000)
+        elif at := result.again_at:
+            self._tick_pause_s = 0.0
+            at += plan.jitter_ms / 1000 * storage.random() + self._stagger_s(ms_of(at))
+        # An operator's request may have arrived meanwhile.
+        self._tick_at = min(self._tick_at, at)
+
+    def _stagger_s(self, time_ms: int) -> float:
+        rank = self.host.roster.rank(self.job.name, self.job.version, f"{self.job.name}{time_ms}")
+        return min(rank * TICK_STAGGER_S, TICK_STAGGER_MAX_S)
+
+    def clock_went_back(self) -> None:
+        if self.job.plan is not None:
+            self._tick_at, self._waiting_since_ms = 0.0, ms_of(self.host.storage.earliest())
+
+    def list_now(self) -> None:
+        if not self._listing:
+            self._listing = True
+            self.host.spawn(self._list())
+
+    async def _list(self) -> None:
+        storage, finder = self.host.storage, self.finder
+        listing, complete = finder.begin_listing(storage.now()), True
+        try:
+            if self.wants_runs:
+                async for entries, last in storage.queue(self.job.name):
+                    finder.sift(listing, entries)
+                    if not last and listing.has_enough:
+                        complete = False
+                        break
+                    if entries and storage.is_beyond(entries[-1].key, listing.began + LOOK_AHEAD_S):
+                        break
+            finder.end_listing(listing, storage.now(), complete=complete)
+        except CoordinationError as error:
+            complain(storage, self.job.name, error)
+            finder.list_at = storage.now() + PAUSE_MAX_S
+        finally:
+            self._listing = False
+        self.dispatch()
+
+
+def _longer(pause_s: float) -> float:
+    return min(PAUSE_MAX_S, max(PAUSE_MIN_S, 2 * pause_s))
+
+
+def complain(storage: JobStorage, name: str, error: Exception) -> None:
+    if not storage.coordinator.closed:
+        log.warning("job.retry name=%s error=%s", name, error, exc_info=None if isinstance(error, CoordinationError) else error)
