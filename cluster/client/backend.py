@@ -99,6 +99,9 @@ class RaftBackend(Backend):
         UsageError: a bad ``timeout`` or ``node_id``.
     """
 
+    lists_in_order = True
+    limits_records = True
+
     def __init__(
         self,
         connector: Connector,
@@ -201,6 +204,9 @@ class RaftBackend(Backend):
             return listing.take_new(page.read(reply)), None if listing.done else listing
 
         return self.request(Operation(page.about, page.frame, read), timeout_s)
+
+    def records_used(self, timeout_s: float) -> Call[float]:
+        return self.request(operations.RECORDS_USED, timeout_s)
 
     # Watches.
 

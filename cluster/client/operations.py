@@ -10,7 +10,7 @@ from tenure.cluster.client import replies
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.rows import cluster_status, group_state, lease_page, member_infos
+from tenure.cluster.client.rows import cluster_status, group_state, lease_page, member_infos, records_share
 from tenure.cluster.client.watch_events import position
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
@@ -106,6 +106,7 @@ def nothing(reply: Reply) -> None:
 
 STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
 READY: Final = Operation("ready", STATUS.frame, lambda reply: cluster_status(reply).has_quorum, anywhere=True)
+RECORDS_USED: Final = Operation("records_used", STATUS.frame, lambda reply: records_share(dict(reply[1])))
 MEMBERS: Final = Operation("members", (int(Op.MEMBERS),), member_infos)
 
 

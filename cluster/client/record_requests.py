@@ -72,7 +72,7 @@ def read(dispatcher: Dispatcher, key: bytes) -> Operation[Record | None]:
 
 
 def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
-    key, value, lease, expected_version = wanted
+    key, value, lease, expected_version = wanted[:4]
 
     def result(reply: Reply) -> Record | bool:
         version = replies.number(reply, 1)

@@ -34,9 +34,7 @@ class RecordPage:
 
 
 class RecordListing:
-    """A listing of records.
-
-    A raft leader may have an order of its own. So under a new one the listing starts again.
+    """A listing of records, in the order of their keys. It starts again under a new Raft leader.
 
     Attributes:
         known: every write up to this version is in the listing.
@@ -49,7 +47,7 @@ class RecordListing:
         self._epoch = 0
         self.known = 0
         self.keys: set[str] = set()
-        self._given: set[str] = set()
+        self._last_given = ""
 
     @property
     def done(self) -> bool:
@@ -70,9 +68,9 @@ class RecordListing:
         return page.items
 
     def take_new(self, page: RecordPage) -> list[tuple[str, Record]]:
-        """``take``, without what was given before the listing started again."""
-        found = [item for item in self.take(page) if item[0] not in self._given]
-        self._given.update(key for key, _ in found)
+        """Like ``take``, but skip the keys that the listing had already passed before it started again."""
+        if found := [item for item in self.take(page) if item[0] > self._last_given]:
+            self._last_given = found[-1][0]
         return found
 
 

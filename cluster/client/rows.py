@@ -8,7 +8,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
 from tenure.cluster.protocol.codes import RowFlag
-from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL
+from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, RECORDS_MAX, RECORDS_MAX_BYTES
 from tenure.core.arguments import read_metadata
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderInfo, LeaseInfo, MemberInfo
 
@@ -130,6 +130,11 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
         ephemeral=bool(fields.get("ephemeral", False)),
         format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
     )
+
+
+def records_share(status: Mapping[str, Any]) -> float:
+    """The share of the room for records that a node's status shows as used, by number or by size, whichever is larger."""
+    return max(int(status.get("records", 0)) / RECORDS_MAX, int(status.get("record_bytes", 0)) / RECORDS_MAX_BYTES)
 
 
 def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:

@@ -195,7 +195,7 @@ class PlainBackend(Backend):
 
     def write_record(self, write: Write, timeout_s: float) -> Step:
         def store() -> Record | bool:
-            key, value, lease, expected = write
+            key, value, lease, expected = write[:4]
             found, bound = self._records.get(key, (None, b""))
             if (bound and (lease is None or lease.name != bound)) or (lease and not self._slot_of(lease)):
                 raise fenced_error(

@@ -208,3 +208,20 @@ def test_a_watch_gives_what_there_is_and_then_every_change(ways: Coordinators, f
     assert take(0.1) is None
     form.on(watch, "close")
     assert take() is None
+
+
+def test_listing_is_ordered_where_the_backend_says_so(ways: Coordinators, name: str) -> None:
+    keys = [f"{name}/{suffix}" for suffix in ("b", "a/b", "a", "B", "a-", "a0", "_")]
+    for key in keys:
+        ways.one.records.put(key, b"")
+    listed = [key for key, _ in ways.other.records.list(f"{name}/")]
+    assert (listed if ways.other._backend.lists_in_order else sorted(listed)) == sorted(keys)
+
+
+@pytest.mark.needs("raft_group")
+def test_used_share_of_the_records_grows_with_their_size(ways: Coordinators, name: str) -> None:
+    backend = ways.other._backend
+    before = backend.run(backend.records_used(5.0))
+    ways.one.records.put(name, bytes(1 << 15))
+    assert backend.limits_records
+    assert before < backend.run(backend.records_used(5.0)) < 1

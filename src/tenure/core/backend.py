@@ -65,7 +65,8 @@ class Write(NamedTuple):
         expected_version: 0 if the record must not exist, or None for any version.
         message: sent to all subscribers if the write succeeds. It is ASCII without spaces. See ``Backend.subscribe``.
         purge: for a deletion without a lease. It leaves nothing behind for listings to read, and need not survive a crash. If the
-            key is created again, its versions are not guaranteed to exceed the earlier ones.
+            key is created again, its versions are not guaranteed to exceed the earlier ones. A purge also erases the evidence
+            of writes whose answer was lost: an update or a conditional purge then raises Indeterminate, and a creation is repeated.
     """
 
     key: bytes

@@ -31,12 +31,10 @@ from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target
 from tenure.stores.monitor import Monitor
 from tenure.stores.rules import candidates
-from tenure.stores.rules.bodies import RecordBody
 from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.names import RECORDS
-from tenure.stores.rules.records import record_in
+from tenure.stores.rules.records import read_record
 from tenure.stores.rules.requests import Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
@@ -69,6 +67,7 @@ class StoreBackend(Backend):
     """
 
     loop: StoreLoop
+    carries_messages = True
 
     def __init__(self, target: Target, timeout_s: float, known: Promises | None = None, witness: bool = False) -> None:
         io = IoThread("tenure-io", LoopEnv)
@@ -79,7 +78,8 @@ class StoreBackend(Backend):
             raise
         super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
-        self.documents = Documents(loop, loop.store.clock_step, target.clocks)
+        self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
+        self.lists_in_order = loop.store.scans_in_order
         self.grace = Grace(self.documents, target.grace_s)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
@@ -151,16 +151,30 @@ class StoreBackend(Backend):
     # Records.
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
-        def rule(task: Task[Record | None]) -> Rule[Record | None]:
-            return record_in((yield from self.documents.get(RecordBody, RECORDS + key.decode())))
-
-        return self.task(f"get {key.decode()!r}", rule, timeout_s)
+        return self.task(f"get {key.decode()!r}", lambda _: read_record(self.documents, key.decode()), timeout_s)
 
     def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
         return self._holding.write(write, timeout_s)
 
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
         return self.task("list", lambda _: self._views.records(prefix.decode(), cursor), timeout_s)
+
+    # For the job engine.
+
+    def server_wall(self) -> float | None:
+        return None if self.documents.reading_age() == float("inf") else self.documents.store_time()
+
+    def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
+        loop, subscription = self.loop, object()
+        loop.subscribers[subscription] = on_message
+        if loop.promises is None:
+            # The listener starts after the store's first answer, which says whether it can notify.
+            self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
+        loop.listen()
+        return lambda: loop.subscribers.pop(subscription, None)
+
+    def hears_others(self) -> bool:
+        return self.loop.hears_others()
 
     # Watches.
 

@@ -374,9 +374,19 @@ class Holding:
 
     def write(self, write: Write, timeout_s: float) -> Task[Any]:
         hold = None if write.lease is None else hold_of(write.lease, self.held)
-        writing = RecordWrite(write.key.decode(), write.value, hold, write.expected_version, self.loop.new_id())
+        writing = RecordWrite(
+            write.key.decode(),
+            write.value,
+            hold,
+            write.expected_version,
+            write.message,
+            write.purge,
+            self.loop.new_id(),
+        )
 
         def ended(error: BaseException | None) -> None:
+            if error is None and write.message and not self.loop.hears_others():
+                self.loop.publish(write.message)
             if not writing.end() and hold is not None and not self.loop.stopped:
                 cleanup = self.spawn(f"settle {writing.about}", lambda _: writing.invalidate(self.rules), float("inf"))
                 cleanup.background = True

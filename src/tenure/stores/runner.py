@@ -24,6 +24,7 @@ from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import EVERYBODY, refused
+from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, Scan, StoreRequest
 from tenure.stores.sender import Job, Sender
 from tenure.stores.store import Read, Swap
@@ -65,6 +66,7 @@ class StoreLoop(CallLoop):
         lines: by key, the ``Line`` of the tasks that wait for it.
         waiting: by key and waiter, what to call when a write wakes that waiter.
         listening: whether the store notifies this process at the moment.
+        subscribers: see ``Backend.subscribe``.
         changed: called with a key whose holders should check their leases, or with an empty key for all.
         active: called whenever the store has answered.
     """
@@ -79,6 +81,7 @@ class StoreLoop(CallLoop):
         self.lines: dict[str, Any] = {}
         self.waiting: dict[str, dict[str, Callable[[], object]]] = {}
         self.listening = False
+        self.subscribers: dict[object, Callable[[str], object]] = {}
         self.changed: Callable[[str], object] = lambda key: None
         self.active: Callable[[], object] = lambda: None
         self._answered_at = self._failed_at = float("-inf")
@@ -137,6 +140,19 @@ class StoreLoop(CallLoop):
             self._listener = threading.Thread(target=self._listen, name="tenure-store-listener", daemon=True)
             self._listener.start()
 
+    def hears_others(self) -> bool:
+        """See ``Backend.hears_others``."""
+        return self.listening and self.store.delivers_wake
+
+    def publish(self, message: str) -> None:
+        """Pass a message to the subscribers in this process."""
+        for subscription in self.subscribers:
+            self.post(self._deliver, subscription, message)
+
+    def _deliver(self, subscription: object, message: str) -> None:
+        if subscription in self.subscribers and not self.stopped:
+            self.subscribers[subscription](message)
+
     def carry(self, jobs: list[Job]) -> None:
         """Make one call to the store. The simulation replaces this."""
         try:
@@ -166,6 +182,8 @@ class StoreLoop(CallLoop):
         for key, waiter in wakes:
             self._woken(key, waiter)
         if outage is None:
+            if self.subscribers:
+                self.listen()
             self.active()
 
     def _report(self, outage: CoordinationError | None) -> None:
@@ -186,7 +204,7 @@ class StoreLoop(CallLoop):
             self._threads.submit(self.store.trim)
 
     def _woken(self, key: str, waiter: str) -> None:
-        if self.stopped:
+        if self.stopped or key.startswith(RECORDS):
             return
         everybody = waiter in ("", EVERYBODY)
         for waiting in [self.waiting.get(key, {})] if key else list(self.waiting.values()):
@@ -197,11 +215,14 @@ class StoreLoop(CallLoop):
 
     def heard(self, key: str, waiter: str) -> None:
         self.listening = True
+        if not key or key.startswith(RECORDS):
+            self.publish(waiter)
         self._woken(key, waiter)
 
     def _deaf(self) -> None:
         if self.listening:
             self.listening = False
+            self.publish("")
             self._woken("", "")
 
     # On other threads.

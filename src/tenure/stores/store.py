@@ -115,7 +115,9 @@ class Store(ABC):
 
     Attributes:
         clock_step: by how many seconds ``Seen.now`` may be rounded down. It is 1.0 for the ``Date`` header of HTTP.
-        reuses_versions: a deleted key starts its versions again. Then tenure never deletes a key.
+        reuses_versions: a deleted key starts its versions again. Then tenure deletes only the records of its job engine.
+        scans_in_order: ``scan`` returns the keys in ascending order of their bytes, within a page and from page to page.
+        delivers_wake: ``listen`` passes on ``Document.wake`` unchanged, for every key.
         between_processes: False if the documents live inside one process.
         batches: the store implements ``many``.
         fences_transactions: the store honours ``Document.fences`` and implements ``end_transactions``.
@@ -125,6 +127,8 @@ class Store(ABC):
 
     clock_step: float = 0.0
     reuses_versions: bool = False
+    scans_in_order: bool = False
+    delivers_wake: bool = False
     between_processes: bool = True
     batches: bool = False
     fences_transactions: bool = False
@@ -150,6 +154,7 @@ class Store(ABC):
 
         After a swap that happened, return ``new`` with its own version. Do not read the key again: that may show a later write.
         ``version`` None: the key must be absent. ``new`` None deletes the key, and always comes with a version.
+        A deletion need not survive a crash.
         """
 
     @abstractmethod

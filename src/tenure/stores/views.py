@@ -59,7 +59,9 @@ class Views:
         bodies = {}
         for key, seen in found.items():
             try:
-                bodies[key.removeprefix(folder)] = decode(kind, key, seen.value)
+                body = bodies[key.removeprefix(folder)] = decode(kind, key, seen.value)
+                if isinstance(body, RecordBody):
+                    self._documents.records.remember(key, seen, body)
             except ProtocolError as error:
                 if key not in self._damaged:
                     self._damaged.add(key)

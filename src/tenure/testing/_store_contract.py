@@ -187,7 +187,10 @@ class StoreContract:
             written = {f"r/{number}": _document() for number in range(520)}
             expected = {key: store.swap(key, None, new, TIMEOUT_S)[1][:2] for key, new in written.items()}
             _put(store, "n/1")
-            assert _scan(store, "r/") == expected
+            found = _scan(store, "r/")
+            assert found == expected
+            if store.scans_in_order:
+                assert list(found) == sorted(expected)
 
     def test_listener_is_woken_and_ends_at_close(self, store_url: str) -> None:
         heard: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()

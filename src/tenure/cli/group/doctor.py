@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
 from tenure.cli.output import emit, emit_json, plain, printable
+from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
     CLIENTS_OUTPUT_MAX_BYTES,
     CONNECTIONS_MAX,
-    RECORDS_MAX,
-    RECORDS_MAX_BYTES,
 )
 from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
@@ -202,8 +201,7 @@ def _limits(facts: Facts) -> Iterator[Finding]:
 
 
 def _records(facts: Facts) -> Iterator[Finding]:
-    limits = (("records", RECORDS_MAX), ("record_bytes", RECORDS_MAX_BYTES))
-    used = max((node.get(field, 0) / most for node in facts.nodes.values() for field, most in limits), default=0)
+    used = max(map(records_share, facts.nodes.values()), default=0)
     if used > USED_MAX:
         text = f"the records take {used:.0%} of their room. When it is full, no job can be submitted and no step begins"
         yield Finding("warning", text, "give your jobs a shorter JobOptions(keep=…), or delete records of your own")

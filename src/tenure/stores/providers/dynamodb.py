@@ -46,6 +46,7 @@ def _seen(item: Any, now: float | None) -> Seen:
 class DynamodbStore(Store):
     """See ``Store``."""
 
+    scans_in_order = True
     clock_step = 1.0
 
     def __init__(self, url: str, namespace: str) -> None:

@@ -31,6 +31,7 @@ def _seen(pairs: list[Any], now: float | None) -> Seen:
 class EtcdStore(Store):
     """See ``Store``."""
 
+    scans_in_order = True
     clock_step = 1.0
 
     def __init__(self, url: str, namespace: str) -> None:

@@ -28,6 +28,8 @@ class MemoryStore(Store):
     """See ``Store``."""
 
     between_processes = False
+    scans_in_order = True
+    delivers_wake = True
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -61,7 +63,8 @@ class MemoryStore(Store):
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         with self._table.lock:
-            return {key: self.read(key, timeout) for key in self._table.documents if key.startswith(prefix)}, None
+            keys = sorted(key for key in self._table.documents if key.startswith(prefix))
+            return {key: self.read(key, timeout) for key in keys}, None
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         with self._table.lock:

@@ -28,6 +28,8 @@ _UNAUTHORIZED, _WRONG_PASSWORD = 13, 18
 class MongodbStore(Store):
     """See ``Store``."""
 
+    scans_in_order = True
+
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         self._url = url

@@ -59,6 +59,8 @@ def _tls(options: dict[str, str]) -> dict[str, Any]:
 class MysqlStore(Store):
     """See ``Store``."""
 
+    scans_in_order = True
+
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         found = parts(url, *_TLS, *(name.replace("-", "_") for name in _TLS), "unix_socket", "charset")

@@ -76,6 +76,8 @@ class RedisStore(Store):
     """See ``Store``."""
 
     batches = True
+    scans_in_order = True
+    delivers_wake = True
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)

@@ -34,6 +34,8 @@ os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, aft
 class SqliteStore(Store):
     """See ``Store``."""
 
+    scans_in_order = True
+
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         path = unquote(url.partition(":///")[2].partition("?")[0])

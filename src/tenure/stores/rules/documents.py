@@ -13,6 +13,7 @@ from tenure.core.errors import Unavailable
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
+from tenure.stores.rules.record_cache import RecordCache
 from tenure.stores.rules.requests import Passenger, Pause, Rule, Scan, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
@@ -142,15 +143,16 @@ class Documents:
     """What one process knows about the documents and the store's clock.
 
     Args:
-        clock_step: see ``Store``.
+        clock_step, reuses_versions: see ``Store``.
         trust_clocks: whether two wall clocks that agree may end a period.
 
     Attributes:
         epoch: of the last answer, or None before the first one.
         on_epoch: called when an answer shows a different epoch than the one before it.
+        records: the records that this process has seen recently.
     """
 
-    def __init__(self, clocks: Clocks, clock_step: float, trust_clocks: bool) -> None:
+    def __init__(self, clocks: Clocks, clock_step: float, trust_clocks: bool, reuses_versions: bool = False) -> None:
         self.clock = clocks.clock
         self.wall = clocks.wall
         self.new_id = clocks.new_id
@@ -158,6 +160,7 @@ class Documents:
         self._trust_clocks = trust_clocks
         self.epoch: str | None = None
         self.on_epoch: Callable[[], object] = lambda: None
+        self.records = RecordCache(enabled=not reuses_versions)
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
         # By key, the versions that swaps without an answer were meant to replace.
@@ -174,6 +177,10 @@ class Documents:
     def store_time(self) -> float:
         """The store's clock, rounded down."""
         return self.clock() + self._least
+
+    def reading_age(self) -> float:
+        """Seconds since the store's clock was last read. It is infinite before the first reading."""
+        return self.clock() - self._read_at
 
     def time_in(self, body: Body) -> float:
         """The store's clock, but not before the document's last write."""
@@ -222,8 +229,8 @@ class Documents:
     def _note(self, seen: Seen, sent: float) -> None:
         if seen.now is not None and sent >= self._read_at:
             # A reading is as old as its request: the process may have been paused since, and a token from it would be too low.
-            self._read_at = sent
             self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
+            self._read_at = sent
         if seen.epoch != self.epoch:
             self.epoch = seen.epoch
             self.on_epoch()
@@ -274,7 +281,7 @@ class Documents:
         )
 
     def scan(self, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Seen], object | None]]:
-        if self.clock() - self._read_at > READING_S:
+        if self.reading_age() > READING_S:
             yield from self.read(ROOT)
         page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
         return page
@@ -321,7 +328,7 @@ class Documents:
         before = cached if isinstance(cached, kind) else None
         race, fresh = Race(min([each.pause_max_s for each in edits])), False
         while edits := [each for each in edits if each.carrier is mine and not each.done]:
-            if self.clock() - self._read_at > READING_S:
+            if self.reading_age() > READING_S:
                 seen, before, fresh = (yield from self.read(key)), None, True
                 continue
             began = self.clock()

@@ -5,6 +5,8 @@ holder has noted is rewritten, so a late write fails on the version: see ``Names
 
 A note stays until the holder next edits its lease. Until then, another write of the same record is a single swap that expects what the
 last one wrote. It either lands before the record is rewritten, or it fails and starts from the beginning.
+
+A write without a lease needs no note. It is a single swap if the record is in ``RecordCache``, or if the record must not exist.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ from tenure.core.errors import Indeterminate, fenced_error, version_error
 from tenure.core.values import Record
 from tenure.stores.rules.bodies import RecordBody, Unsettled, copy, decode
 from tenure.stores.rules.contention import Race
-from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.documents import READING_S, Documents, Draft
 from tenure.stores.rules.leases import Hold, LastWrite, LeaseRules
 from tenure.stores.rules.names import RECORDS
+from tenure.stores.rules.record_cache import Cached
 from tenure.stores.rules.requests import Admit, Rule
-from tenure.stores.store import Seen
+from tenure.stores.store import Seen, Swap
 
 RECENT_KEPT: Final = 8
 # For this long, further writes reuse a note. Then the writer consults its lease again.
@@ -32,6 +35,21 @@ WRITES_MAX: Final = 32
 
 def record_in(body: RecordBody) -> Record | None:
     return None if body.value is None else Record(base64.b64decode(body.value), body.version, body.token)
+
+
+def read_record(documents: Documents, key: str) -> Rule[Record | None]:
+    seen = yield from documents.read(RECORDS + key)
+    return record_in(_decoded(documents, RECORDS + key, seen))
+
+
+def _decoded(documents: Documents, key: str, seen: Seen) -> RecordBody:
+    body = decode(RecordBody, key, seen.value)
+    documents.records.remember(key, seen, body)
+    return body
+
+
+def _version_of(body: RecordBody) -> int:
+    return 0 if body.value is None else body.version
 
 
 @dataclass(slots=True)
@@ -47,6 +65,8 @@ class RecordWrite:
     value: bytes | None
     hold: Hold | None
     expected_version: int | None
+    message: str
+    purge: bool
     id: str
     sent_on: tuple[Seen, int] | None = None
     noted: bool = False
@@ -61,12 +81,12 @@ class RecordWrite:
         yield Admit(f"write {key}", 1)
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
-        last = self._last_write(rules)
+        last = self._assumed(documents) if hold is None else self._last_write(rules, hold)
         if last is not None and (yield from documents.give_way(key, last.body, race)):
             last = None
         seen = last.seen if last else (yield from documents.read(key))
         while True:
-            body = last.body if last else decode(RecordBody, key, seen.value)
+            body = last.body if last else _decoded(documents, key, seen)
             if version := self._landed(seen, body):
                 return self._result(version)
             if body.name and (hold is None or hold.name != body.name):
@@ -80,21 +100,35 @@ class RecordWrite:
                 if last is None:
                     yield from self._note(rules, hold, body.name)
             # An edit of the lease during the swap gives the hold a new mapping, so this write is then not remembered.
-            written, noted_at, last = hold.written if hold else {}, last.noted_at if last else documents.clock(), None
-            found = 0 if body.value is None else body.version
+            written = hold.written if hold else {}
+            noted_at = last.noted_at if isinstance(last, LastWrite) else documents.clock()
+            last = None
+            found = _version_of(body)
             if self.expected_version not in (None, found):
                 raise version_error(self.about, self.expected_version or 0, found)
             if self.value is None and not found:
                 return False
             self.sent_on, repeated = (seen, body.version), self.sent_on is not None
             new = self._written(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
-            swapped, seen = yield from documents.compete(documents.write(key, Draft(new, seen)), race)
+            swapped, seen = yield from self._swap(documents, Draft(new, seen, self.message), race)
             if swapped or not repeated:
                 self.sent_on = None
             if swapped:
+                documents.records.remember(key, seen, new)
                 if self.value is not None:
                     written[self.key] = LastWrite(seen, new, noted_at)
                 return self._result(new.version)
+
+    def _swap(self, documents: Documents, draft: Draft[RecordBody], race: Race) -> Rule[tuple[bool, Seen]]:
+        key, purges = RECORDS + self.key, self.purge and self.value is None and not draft.body.keep
+        if purges and not self.message:
+            return (yield from documents.compete(Swap(key, draft.seen.version, None), race))
+        swapped, seen = yield from documents.compete(documents.write(key, draft), race)
+        if swapped and purges:
+            # A store's deletion cannot carry a message, so a tombstone was written first.
+            yield from documents.swap(Swap(key, seen.version, None))
+            seen = seen._replace(value=None, version=None)
+        return swapped, seen
 
     def end(self) -> bool:
         """Call this when no attempt follows. Returns False if a swap may still land: the record stays noted until ``invalidate``."""
@@ -118,20 +152,31 @@ class RecordWrite:
             return 0
         recent, before = body.recent, self.sent_on[1]
         self.sent_on = None
-        if self.id not in recent and len(recent) == RECENT_KEPT and min(recent.values()) > before:
-            raise Indeterminate(
-                f"{self.about}: the answer was lost, and others have written the record since",
-                "read it, and decide again",
-            )
-        return recent.get(self.id, 0)
+        if self.id in recent or any(version <= before for version in recent.values()):
+            return recent.get(self.id, 0)
+        if len(recent) < RECENT_KEPT and (not before or (self.purge and self.expected_version is None)):
+            # Either the record was created without this write, or the value that it was meant to delete is gone.
+            return before
+        raise Indeterminate(
+            f"{self.about}: the answer was lost, and the record has changed since", "read it, and decide again"
+        )
 
-    def _last_write(self, rules: LeaseRules) -> LastWrite | None:
+    def _assumed(self, documents: Documents) -> Cached | None:
+        """What a write without a lease can assume instead of reading. It may lead to a swap, but never to an answer."""
+        cached = documents.records.take(RECORDS + self.key)
+        if self.sent_on is not None or documents.reading_age() > READING_S:
+            return None
+        if cached is None or self.expected_version not in (None, _version_of(cached.body)):
+            cached = Cached(Seen(None, None, None), RecordBody()) if self.expected_version == 0 else None
+        return None if cached is None or (self.value is None and cached.body.value is None) else cached
+
+    def _last_write(self, rules: LeaseRules, hold: Hold) -> LastWrite | None:
         """Take the entry of ``Hold.written`` if this write can build on it. It may lead to a swap, but never to an answer."""
-        if self.hold is None or self.noted or (last := self.hold.written.pop(self.key, None)) is None:
+        if self.noted or (last := hold.written.pop(self.key, None)) is None:
             return None
         fits = self.expected_version in (None, last.body.version)
         recent = rules.documents.clock() < last.noted_at + NOTE_S
-        return last if fits and recent and rules.may_write(self.hold) else None
+        return last if fits and recent and rules.may_write(hold) else None
 
     def _count(self, hold: Hold) -> None:
         if not self.noted:

@@ -62,6 +62,8 @@ class PostgresStore(Store):
     """See ``Store``."""
 
     batches = True
+    scans_in_order = True
+    delivers_wake = True
     fences_transactions = True
 
     def __init__(self, url: str, namespace: str) -> None:

@@ -32,7 +32,7 @@ class Batch:
         self._requests = requests
         self._order = sorted(range(len(requests)), key=lambda index: requests[index].key)
         self.encoded = _RECORD.join([_encode(requests[index]) for index in self._order])
-        self.durable = [each for each in requests if isinstance(each, Swap) and (each.new is None or each.new.durable)]
+        self.durable = [each for each in requests if isinstance(each, Swap) and each.new and each.new.durable]
 
     def decode(self, reply: bytes) -> tuple[list[Answer], str]:
         """Return the answers in the original order of the requests, and the session's ``synchronous_commit``."""
