@@ -12,7 +12,7 @@ from tenure.jobs import Run
 def work(shop: Shop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
     options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=shop.poll, backoff=(0.1, 1))
-    key_lasts = 24 * 3600 if shop.keys else 0
+    key_ttl = 24 * 3600 if shop.keys else 0
 
     @tenure.job(
         coordinator,
@@ -23,9 +23,9 @@ def work(shop: Shop) -> None:
     )
     def bill(run: Run, customer: int) -> None:
         (tenant,) = run.args
-        charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_lasts=key_lasts)
+        charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_ttl=key_ttl)
         if shop.release == 2:
-            run.step("receipt", lambda key: shop.post("receipt", tenant, customer, key), key_lasts=key_lasts)
+            run.step("receipt", lambda key: shop.post("receipt", tenant, customer, key), key_ttl=key_ttl)
         shop.invoice(charge, customer)
 
     @tenure.job(coordinator, "new-tenants", every=1, catch_up="latest", version=shop.release, options=options)

@@ -35,7 +35,7 @@ def work():
 
     @tenure.job(coordinator, "billing", each=customers, options=tenure.JobOptions(poll=0.1))
     def bill(run, customer):
-        run.step("charge", lambda key: charge(customer, key), key_lasts=24 * 3600)
+        run.step("charge", lambda key: charge(customer, key), key_ttl=24 * 3600)
         run.step("receipt", lambda key: mail(customer, key))
 
     # Every worker submits it, and it runs once. For each month, give the job cron="0 2 1 * *" instead.

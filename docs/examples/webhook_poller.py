@@ -40,7 +40,7 @@ def work():
         for url in sql("SELECT url FROM webhooks WHERE id = ? AND NOT sent", pk):
             (body,) = sql("SELECT body FROM webhooks WHERE id = ?", pk)
             # At least once, always with the same key. The receiver drops the repeats.
-            run.step("post", lambda key, url=url, body=body: post(url, body, key), key_lasts=math.inf)
+            run.step("post", lambda key, url=url, body=body: post(url, body, key), key_ttl=math.inf)
             sql("UPDATE webhooks SET sent = 1 WHERE id = ?", pk)
 
     @tenure.leader_scheduled(tenure.LeaderElector(coordinator), "outbox", every=1)

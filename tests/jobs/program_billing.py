@@ -32,7 +32,7 @@ def append(name: str, line: str) -> None:
 
 
 def bill(run: Run, tenant: str) -> None:
-    run.step("charge", lambda key: append("charges", f"{tenant} {key}"), key_lasts=3600)
+    run.step("charge", lambda key: append("charges", f"{tenant} {key}"), key_ttl=3600)
     run.step("mail", lambda key: append("mails", f"{tenant} {key}"))
 
 

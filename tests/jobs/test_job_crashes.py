@@ -68,7 +68,7 @@ class Billing:
         self.results: set[str] = set()
         self._refuses = {2}
         self._charge = faults.around(self._call)
-        self._terms: dict[str, Any] = {"key_lasts": DAY} if kind == "knows keys" else {}
+        self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "knows keys" else {}
         if kind == "can be asked":
             self._terms["lookup"] = self.service.by_key.get
         self.job: Job = tenure.job(coordinator, "job", options=replace(QUICK, poll=0.001), **job)(self._bill)

@@ -117,12 +117,12 @@ def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(
 
 @pytest.mark.parametrize(("outage", "state"), [(89, "done"), (91, "in_doubt")])
 @pytest.mark.shows("K3")
-def test_call_is_repeated_only_while_its_key_lasts(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
+def test_call_is_repeated_only_while_its_key_ttl(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
     charges = Charges(knows_keys=True)
-    crash(stepping(tenure_fake, charges.and_dies, key_lasts=100))
+    crash(stepping(tenure_fake, charges.and_dies, key_ttl=100))
     tenure_fake.clock.advance(outage)
     # A longer life in a later release does not hold for the key that was sent.
-    assert stepping(tenure_fake, charges, key_lasts=DAY).run("a").state == state
+    assert stepping(tenure_fake, charges, key_ttl=DAY).run("a").state == state
 
 
 @pytest.mark.shows("K3")
@@ -134,7 +134,7 @@ def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fa
         raise TimeoutError
 
     job = tenure.job(tenure_fake, "job", options=tenure.JobOptions(tries=50))(
-        lambda run: run.step("charge", times_out, key_lasts=100)
+        lambda run: run.step("charge", times_out, key_ttl=100)
     )
     with JobDriver(job) as driver:
         driver.run("a")
@@ -154,14 +154,14 @@ def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
     tenure_fake: FakeCoordinator, repeated: bool
 ) -> None:
     charges = Charges()
-    successor = stepping(tenure_fake, charges, key_lasts=100)
+    successor = stepping(tenure_fake, charges, key_ttl=100)
 
     def meanwhile() -> None:
         if repeated:
             successor.run("a")
         tenure_fake.clock.advance(101)
 
-    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges), key_lasts=100).run("a")
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges), key_ttl=100).run("a")
     assert successor.run("a").state == "done"
     assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.twice()) == 1 + repeated
 
@@ -176,7 +176,7 @@ def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coo
 def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(
     coordinator: tenure.Coordinator,
 ) -> None:
-    job = stepping(coordinator, lambda key: 1 / 0, key_lasts=math.inf)
+    job = stepping(coordinator, lambda key: 1 / 0, key_ttl=math.inf)
     assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
     stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]  # the run is open
     assert len(stored.pop("failures")) == 10
@@ -194,7 +194,7 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
         if key == keys[0]:
             raise OSError("500")
 
-    job = stepping(coordinator, do, key_lasts=DAY)
+    job = stepping(coordinator, do, key_ttl=DAY)
     assert [job.run("a").state for _ in range(10)][-1] == "in_doubt"
     coordinator.jobs.resolve("job", "a", done=False, new_key=True)
     assert job.run("a").state == "done"
@@ -223,7 +223,7 @@ def test_begun_item_is_finished_although_it_has_left_the_list(tenure_fake: FakeC
     def bill(run: Run, tenant: int) -> None:
         if tenant == 2 and 2 in tenants:
             tenants[:] = [0, 1, 4]
-        run.step("mail", lambda key: mailed.append(tenant), key_lasts=DAY)
+        run.step("mail", lambda key: mailed.append(tenant), key_ttl=DAY)
 
     job = tenure.job(tenure_fake, "job", each=pages(tenants))(bill)
     assert JobDriver(job, Crash("before", skip=1)).run("a").state == "done"
@@ -292,7 +292,7 @@ def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenur
 def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(
     coordinator: tenure.Coordinator, instead: Any
 ) -> None:
-    crash(stepping(coordinator, kill, key_lasts=DAY))
+    crash(stepping(coordinator, kill, key_ttl=DAY))
     tenure.job(coordinator, "job")(instead).run("a")
     assert doubt_of(coordinator).step == "charge"
 
@@ -397,11 +397,11 @@ def test_not_sent_settles_only_the_senders_own_call(tenure_fake: FakeCoordinator
     def refused(key: str) -> None:
         raise tenure.NotDone
 
-    crash(stepping(tenure_fake, kill, key_lasts=100))
-    stepping(tenure_fake, refused, key_lasts=100).run("a")
-    stepping(tenure_fake, frozen(tenure_fake, lambda: None, refused), key_lasts=100).run("a")
+    crash(stepping(tenure_fake, kill, key_ttl=100))
+    stepping(tenure_fake, refused, key_ttl=100).run("a")
+    stepping(tenure_fake, frozen(tenure_fake, lambda: None, refused), key_ttl=100).run("a")
     tenure_fake.clock.advance(100)
-    assert stepping(tenure_fake, kill, key_lasts=100).run("a").state == "in_doubt"
+    assert stepping(tenure_fake, kill, key_ttl=100).run("a").state == "in_doubt"
 
 
 def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator) -> None:
@@ -420,7 +420,7 @@ def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: py
     with plain() as coordinator:
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
         assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
-        assert stepping(coordinator, str, key_lasts=DAY).run("b").state == "done"
+        assert stepping(coordinator, str, key_ttl=DAY).run("b").state == "done"
         accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(
             lambda run: run.step("mail", str)
         )

@@ -172,9 +172,8 @@ def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(
                 if worker == "frozen":
                     tenure_fake.lose("job/job/a")
                     assert (
-                        stepping(tenure_fake, lambda key: charge("successor", key), key_lasts=60).run("a").state
-                        == "done"
+                        stepping(tenure_fake, lambda key: charge("successor", key), key_ttl=60).run("a").state == "done"
                     )
 
-        stepping(tenure_fake, lambda key: charge("frozen", key), key_lasts=60).run("a")
+        stepping(tenure_fake, lambda key: charge("frozen", key), key_ttl=60).run("a")
         assert database.execute("SELECT worker FROM charges").fetchall() == [("successor",)]

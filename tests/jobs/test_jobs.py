@@ -221,8 +221,7 @@ def test_asyncio_job_makes_the_same_decisions(coordinator: tenure.Coordinator) -
     @tenure.aio.job(coordinator, "job", each=items, resources=["rows"], options=QUICK)
     async def job(run: AsyncRun, item: int) -> None:
         assert (
-            await run.step("charge", lambda key: charge("charge", item, key), key_lasts=DAY)
-            == f"charge-{'charge', item}"
+            await run.step("charge", lambda key: charge("charge", item, key), key_ttl=DAY) == f"charge-{'charge', item}"
         )
         await run.step("mail", lambda key: charge("mail", item, key))
 

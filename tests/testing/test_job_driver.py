@@ -28,7 +28,7 @@ def test_every_crash_visits_each_place_and_finds_an_effect_outside_a_step(tenure
 
     @tenure.job(tenure_local, "job")
     def job(run: Run) -> None:
-        run.step("charge", str, key_lasts=60)
+        run.step("charge", str, key_ttl=60)
         mails.append(run.id)
 
     for crash in every_crash():

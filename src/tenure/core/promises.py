@@ -67,7 +67,7 @@ class Promises:
             else "A loss of data, such as a restore, is not waited out. Stop all holders before you restore.",
             "Records are durable."
             if self.records == "durable"
-            else "Records may go back, so a finished job may run again. A step without key_lasts needs accept_lost_writes.",
+            else "Records may go back, so a finished job may run again. A step without key_ttl needs accept_lost_writes.",
             "The store wakes waiting callers."
             if self.wakes == "push"
             else "Waiting callers poll, at least once a second.",

@@ -8,7 +8,7 @@ import functools
 import inspect
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timezone, tzinfo
@@ -21,10 +21,8 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess
-from tenure.electors.blocking import LeaderElector
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
-from tenure.electors.tasks import AsyncLeaderElector
 from tenure.integrations._environment import Settings, connect_as_configured
 from tenure.integrations._leader import Leader, on_a_thread
 from tenure.jobs.decorators import AsyncJob, Job, decorator, is_async
@@ -89,7 +87,9 @@ class Application(ABC):
             awaited, each = is_async(function), settings.each
             if is_async(each) and not awaited:
                 raise UsageError(f"job {name!r} is a def, but its each is an async def", "write both in the same way")
-            return self._add(name, replace(settings, each=self._pages(each, awaited) if callable(each) else each), function)
+            return self._add(
+                name, replace(settings, each=self._pages(each, awaited) if callable(each) else each), function
+            )
 
         _check_name(name, "job")
         return decorate
@@ -108,7 +108,9 @@ class Application(ABC):
         _check_name(name, "scheduled")
         return decorate
 
-    def _add(self, name: str, settings: JobSettings | ScheduleSettings, function: Callable[..., object]) -> Job | AsyncJob:
+    def _add(
+        self, name: str, settings: JobSettings | ScheduleSettings, function: Callable[..., object]
+    ) -> Job | AsyncJob:
         if settings.timezone is DEFAULT_ZONE:
             settings = replace(settings, timezone=self._timezone())
         kind: Any = AsyncJob if is_async(function) else Job

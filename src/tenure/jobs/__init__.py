@@ -1,8 +1,8 @@
 """Work that one process of many does: jobs that are finished despite kills, and functions that run on a schedule."""
 
 from tenure.jobs.admin import AsyncJobs, Jobs
-from tenure.jobs.health import Problem
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
+from tenure.jobs.health import Problem
 from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun, SkippedTimes
 from tenure.jobs.steps import AsyncRun, NotDone, Run
 

@@ -91,7 +91,9 @@ class AsyncJobs:
         storage, runs = self._storage, list[RunRecord]()
         if state in ("done", "cancelled"):
             for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
-                runs += sorted([run async for run in storage.runs(job) if run.state == state], key=lambda run: run.ended or 0)
+                runs += sorted(
+                    [run async for run in storage.runs(job) if run.state == state], key=lambda run: run.ended or 0
+                )
         else:
             opened = await status.read_open_runs(storage, "" if name is None else job_name(name))
             runs = [run for job in sorted(opened) for run in opened[job] if state in (None, run.state)]
@@ -320,7 +322,9 @@ class AsyncJobs:
 
 
 def _unknown(name: str) -> UsageError:
-    return UsageError(f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names")
+    return UsageError(
+        f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names"
+    )
 
 
 def _ask_to_cancel(id: str, wanted: bool, control: Control) -> None:

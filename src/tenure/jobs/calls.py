@@ -49,7 +49,10 @@ async def call_function(claim: Claim) -> EndAttempt | None:
         # A task group wraps the end of an attempt.
         if steps.ended is None or not hasattr(error, "exceptions"):
             raise
-    ended, steps.ended = steps.ended, claim.rejection("this attempt is over: steps run only while the job's function does")
+    ended, steps.ended = (
+        steps.ended,
+        claim.rejection("this attempt is over: steps run only while the job's function does"),
+    )
     if steps.busy or steps.unawaited:
         ended = ended or claim.rejection("the job's function returned before a step had ended: await each step")
     while steps.busy:
@@ -99,7 +102,9 @@ async def call_schedule(claim: Claim) -> EndAttempt | None:
     if not task.cancelled():
         return task.result()
     reason = claim.lease.lost.reason
-    return claim.rejection(f"it was cancelled, because its lease was lost: {reason}" if reason else "its task was cancelled")
+    return claim.rejection(
+        f"it was cancelled, because its lease was lost: {reason}" if reason else "its task was cancelled"
+    )
 
 
 async def call_for_each(claim: Claim, exhausted: EndAttempt | None, took_over: bool) -> EndAttempt | None:
@@ -124,7 +129,7 @@ async def call_for_each(claim: Claim, exhausted: EndAttempt | None, took_over: b
                 # The item is not to blame for an error that the end of the claim has caused.
                 claim.check()
             recorded = claim.writes > writes
-            states.item_ends(run, ended and ended.transition, storage.now())
+            states.item_ends(run, ended.transition if ended else None, storage.now())
             if ended is not None and run.split is not None:
                 await claim.save()
                 storage.report(run.split, ended.transition.event, ended.cause)

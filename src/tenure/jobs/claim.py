@@ -221,7 +221,9 @@ class _ClaimState(LeaseState):
     def depend_on(self, lease: AnyLease) -> None:
         state = lease._state
         self._states.append(state)
-        self._unsubscribe.append(lease.lost.on_set(lambda: self.finish(state.reason or LossReason.EXPIRED, state.detail)))
+        self._unsubscribe.append(
+            lease.lost.on_set(lambda: self.finish(state.reason or LossReason.EXPIRED, state.detail))
+        )
 
     def deadline(self) -> float:
         return min(state.deadline() for state in self._states)

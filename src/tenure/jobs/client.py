@@ -56,10 +56,14 @@ class Client:
     async def _new_run(self, id: str, args: Sequence[object]) -> RunRecord:
         job, storage = self._job, self._storage
         if job.single_attempt:
-            raise UsageError(f"{job.name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now")
+            raise UsageError(
+                f"{job.name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now"
+            )
         slot(id)
         if len(id) > ID_MAX_CHARACTERS:
-            raise UsageError(f"the id has {len(id)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
+            raise UsageError(
+                f"the id has {len(id)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it"
+            )
         checked = as_json(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
         if not self._registered:
             with contextlib.suppress(NewerFormat):

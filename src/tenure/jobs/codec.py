@@ -19,7 +19,8 @@ from tenure.core.errors import UsageError
 
 # Development versions wrote format 1, with other keys and fields.
 OLDEST_FORMAT: Final = 2
-_NOT_STORED: Final = {"stored": False}
+NOT_STORED: Final = {"stored": False}
+"""The metadata of a field that exists only in memory."""
 _REQUIRED: Final = object()
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
@@ -32,16 +33,11 @@ class NewerFormat(Unreadable):
     """A record that a later release has written."""
 
 
-def not_stored(default: Any) -> Any:
-    """Declare a field that exists only in memory."""
-    return field(default=default, kw_only=True, compare=False, metadata=_NOT_STORED)
-
-
 @dataclass
 class Part:
     """A JSON object within a record. ``unknown`` holds the fields that a later release has added."""
 
-    unknown: dict[str, Any] | None = not_stored(None)
+    unknown: dict[str, Any] | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 @dataclass
@@ -49,7 +45,7 @@ class Stored(Part):
     """A whole record. ``revision`` is the version at which it was read or last written, or 0 if it does not exist yet."""
 
     FORMAT: ClassVar[int] = OLDEST_FORMAT
-    revision: int = not_stored(0)
+    revision: int = field(default=0, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 S = TypeVar("S", bound=Stored)
@@ -57,7 +53,9 @@ _Load = Callable[[Any], Any]
 
 
 def encode(record: Stored) -> bytes:
-    return json.dumps({"format": record.FORMAT, **_fields_of(record)}, separators=(",", ":"), default=_fields_of).encode()
+    return json.dumps(
+        {"format": record.FORMAT, **_fields_of(record)}, separators=(",", ":"), default=_fields_of
+    ).encode()
 
 
 def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
@@ -99,7 +97,8 @@ def as_json(value: object, what: str, max_bytes: int) -> Any:
 def _fields_of(part: Part) -> dict[str, Any]:
     """The fields that differ from their defaults."""
     values = vars(part)
-    found = {name: values[name] for name, default in _defaults(type(part)) if values[name] != default}
+    kind: Any = type(part)
+    found = {name: values[name] for name, default in _defaults(kind) if values[name] != default}
     return {**part.unknown, **found} if part.unknown else found
 
 

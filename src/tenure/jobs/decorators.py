@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import contextvars
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
@@ -21,14 +20,14 @@ from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
 from tenure.jobs.client import Client
 from tenure.jobs.definition import Definition, JobSettings, ScheduleSettings, takes
-from tenure.jobs.worker.dispatcher import serve
-from tenure.jobs.worker.served import Runner, Served
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_run_lease_of
 from tenure.jobs.times import ms_of
+from tenure.jobs.worker.dispatcher import serve
+from tenure.jobs.worker.served import Runner, Served
 
 AnyCoordinator = Coordinator | AsyncCoordinator
-J = TypeVar("J", "Job", "AsyncJob")
+J = TypeVar("J", bound="_JobBase")
 
 # After its runs have ended, ``close`` waits this long for the worker to sign off.
 SIGN_OFF_S: Final = 2.0
@@ -144,17 +143,21 @@ def decorator(
 ) -> Callable[[Callable[..., Any]], J]:
     if not isinstance(coordinator, (Coordinator, AsyncCoordinator)):
         raise UsageError(
-            f"the first argument must be a coordinator, got {type(coordinator).__name__}", "pass what tenure.connect returns"
+            f"the first argument must be a coordinator, got {type(coordinator).__name__}",
+            "pass what tenure.connect returns",
         )
-    definition = Definition.of(JobStorage(coordinator.blocking if kind is Job else coordinator.aio), name, settings)
+    blocks = issubclass(kind, Job)
+    definition = Definition.of(JobStorage(coordinator.blocking if blocks else coordinator.aio), name, settings)
 
     def decorate(function: Callable[..., Any]) -> J:
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise UsageError(f"job {name!r} needs a function that does its work when it is called", "for a loop, pass each=")
-        if kind is Job and any(map(is_async, (function, definition.each))):
+            raise UsageError(
+                f"job {name!r} needs a function that does its work when it is called", "for a loop, pass each="
+            )
+        if blocks and any(map(is_async, (function, definition.each))):
             raise UsageError(f"job {name!r} was given a coroutine function", "use tenure.aio.job for it")
         plain = inspect.isfunction(function) and not any(map(_may_await, (function, inspect.unwrap(function))))
-        if kind is AsyncJob and plain:
+        if not blocks and plain:
             raise UsageError(f"job {name!r} was given a plain function", "write it as async def, or use tenure.job")
         return kind(replace(definition.copy(), function=function))
 
@@ -250,7 +253,9 @@ class _JobBase:
     def _start(self, runner: Runner) -> None:
         job = self._job
         if self.started or job.stopping.is_set():
-            raise UsageError(f"job {self.name!r} was started or closed before", "decorate the function again for a new one")
+            raise UsageError(
+                f"job {self.name!r} was started or closed before", "decorate the function again for a new one"
+            )
         job.cursor_ms = ms_of(job.storage.earliest())
         self._served, self._started_in = Served(job, runner), this_process()
         serve(self._served)

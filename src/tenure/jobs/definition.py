@@ -34,6 +34,7 @@ RESOURCES_MAX: Final = 62
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """Equal to UTC. A framework recognizes this object, and uses its own time zone instead."""
 
+NO_RETRY: Final = RetryPolicy(1, 0.0, 0.0)
 REMOVED: Final = {
     "options": "pass the options as keyword arguments, such as max_attempts=5",
     "tries": "use max_attempts=",
@@ -128,7 +129,7 @@ class Definition:
     resources: tuple[str, ...] = ()
     queues: bool = False
     version: int = 1
-    retry: RetryPolicy = RetryPolicy(1, 0.0, 0.0)
+    retry: RetryPolicy = NO_RETRY
     retention: float = 0.0
     concurrency: int = 1
     accept_lost_writes: bool = False
@@ -146,7 +147,9 @@ class Definition:
         if isinstance(given, ScheduleSettings):
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
             retention = seconds(JobSettings.retention)
-            return cls(storage, name, zone, plan, lease_time, resources=(name,), retention=retention, single_attempt=True)
+            return cls(
+                storage, name, zone, plan, lease_time, resources=(name,), retention=retention, single_attempt=True
+            )
         if given.each is not None and not callable(given.each):
             raise UsageError(
                 f"each must be a function, got {type(given.each).__name__}",
@@ -236,7 +239,9 @@ def _backoff(value: object) -> tuple[float, float]:
         first, longest = (seconds(each, "backoff") for each in value)
         if first <= longest:
             return first, longest
-    raise UsageError(f"backoff must be the first and the longest delay, got {value!r}", "for example, backoff=(1, 3600)")
+    raise UsageError(
+        f"backoff must be the first and the longest delay, got {value!r}", "for example, backoff=(1, 3600)"
+    )
 
 
 def _resources(value: object) -> set[str]:
@@ -244,5 +249,7 @@ def _resources(value: object) -> set[str]:
         raise UsageError(f"resources must be a list of names, got {type(value).__name__}", 'for example, ["invoices"]')
     names = {arguments.name(resource, "resource").decode() for resource in value}
     if len(names) > RESOURCES_MAX:
-        raise UsageError(f"resources has {len(names)} names, and the limit is {RESOURCES_MAX}", "use fewer, coarser names")
+        raise UsageError(
+            f"resources has {len(names)} names, and the limit is {RESOURCES_MAX}", "use fewer, coarser names"
+        )
     return names

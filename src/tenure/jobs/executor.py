@@ -158,7 +158,7 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Out
         # The store may have lost writes between the read and the claim.
         states.mark_suspect(run, await storage.losses())
         ended = await _execute(claim, resources, lost_attempt, took_over)
-        await claim.end(ended.transition if ended else states.completed(), ended and ended.cause)
+        await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
     except ClaimLost as lost:
         log.warning("job.interrupted name=%s id=%s token=%d reason=%s", job.name, run.id, claim.token, lost)
         return Outcome("attempted")
@@ -171,7 +171,9 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Out
     return Outcome("attempted")
 
 
-async def _execute(claim: Claim, resources: Sequence[AnyLease], lost_attempt: bool, took_over: bool) -> EndAttempt | None:
+async def _execute(
+    claim: Claim, resources: Sequence[AnyLease], lost_attempt: bool, took_over: bool
+) -> EndAttempt | None:
     """``lost_attempt``: the previous attempt counts as failed, and the function is not called for it again now."""
     job, run, storage = claim.job, claim.run, claim.storage
     if (refusal := _refusal(job, run)) is not None:
@@ -203,12 +205,16 @@ def _refusal(job: Definition, run: RunRecord) -> str | None:
         return COPIED
     if run.single_attempt != job.single_attempt:
         was, now = ("a schedule", "a job") if run.single_attempt else ("a job", "a schedule")
-        return f"this run belongs to {was}, but {job.name!r} is now {now}: deploy the old code to finish it, or cancel it"
+        return (
+            f"this run belongs to {was}, but {job.name!r} is now {now}: deploy the old code to finish it, or cancel it"
+        )
     if run.single_attempt and run.suspect_since is not None:
         return f"it may have run already, because the store may have lost writes since {run_id(int(run.suspect_since) * 1000)}"
     if run.loop is None:
         run.loop = job.each is not None
     if (run.loop or run.parent is not None) != (job.each is not None):
         was, now = ("with", "has none") if job.each is None else ("without", "is a loop")
-        return f"this run was submitted {was} each=, but the job now {now}: deploy the old code to finish it, or cancel it"
+        return (
+            f"this run was submitted {was} each=, but the job now {now}: deploy the old code to finish it, or cancel it"
+        )
     return None

@@ -127,8 +127,10 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Finding]:
     able = newest if newest >= job.control.below else 0
     if runs := [run for run in _unpaused(job) if run.version > able]:
         needed = max(runs[0].version, job.control.below)
-        reason = f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
-        since = min(min(run.updated for run in runs), now)
+        reason = (
+            f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
+        )
+        since = min(now, *(run.updated for run in runs))
         yield Finding("no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0])
     elif not able and (job.next_ms is not None or job.requested):
         reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
@@ -182,7 +184,9 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Finding]:
 
 
 def _retrying(job: JobStatus, now: float) -> Iterator[Finding]:
-    failing = [run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None]
+    failing = [
+        run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
+    ]
     # A worker that was lost once is an ordinary event, and its successor may take long.
     repeated = [run for run in failing if run.state == "waiting" or run.current.attempts > 2]
     if runs := [run for run in repeated if now - (run.failing_since or now) > RETRYING_S]:

@@ -1,7 +1,7 @@
 """The records that jobs store. Nothing here does I/O.
 
-Times are seconds since 1970, except where a name ends in ``_ms``. ``storage/keys.py`` has the keys, and ``states.py`` has the rules by which
-a run changes.
+Times are seconds since 1970, except where a name ends in ``_ms``. ``storage/keys.py`` has the keys, and ``states.py`` has the rules
+by which a run changes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import traceback
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from tenure.jobs.codec import Part, Stored, not_stored
+from tenure.jobs.codec import NOT_STORED, Part, Stored
 
 Item = int | str
 State = Literal["ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]
@@ -201,7 +201,7 @@ class RunRecord(Stored):
     suspect_since: float | None = None
     checked_until: float = 0.0
     copied: bool = False
-    job: str = not_stored("")
+    job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
 
     def __post_init__(self) -> None:
         if not self.work:
@@ -228,7 +228,7 @@ class Entry(Stored):
 
     run: RunRecord
     claimed_by: Owner | None = None
-    key: str = not_stored("")
+    key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 @dataclass
@@ -360,7 +360,7 @@ class Summary(Part):
     token: int = 0
     items: int = 0
     error: str | None = None
-    traceback: str | None = not_stored(None)
+    traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 @dataclass

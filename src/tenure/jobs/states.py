@@ -324,10 +324,8 @@ def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue
         # Nothing about the run can have been lost before its last surviving write, or before it was due.
-        if not existed:
-            earliest = (run.due_ms or 0) / 1000
-        else:
-            earliest = run.updated if run.revision < loss.first_version else run.created
+        last_write = run.updated if run.revision < loss.first_version else run.created
+        earliest = last_write if existed else (run.due_ms or 0) / 1000
         if run.suspect_since is None:
             run.suspect_since = min(max(loss.since, earliest), loss.until)
         run.checked_until, run.copied = loss.until, run.copied or loss.copy

@@ -226,7 +226,9 @@ async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
                 job.history.add(states.summary(run))
 
 
-async def read_open_runs(storage: JobStorage, job: str = "", problems: Problems | None = None) -> dict[str, list[RunRecord]]:
+async def read_open_runs(
+    storage: JobStorage, job: str = "", problems: Problems | None = None
+) -> dict[str, list[RunRecord]]:
     """The open runs by job, oldest first."""
     found: defaultdict[str, dict[str, RunRecord]] = defaultdict(dict)
     counts: Counter[tuple[str, str]] = Counter()
@@ -324,7 +326,7 @@ def job_state(job: JobStatus) -> JobState:
         about.version,
         tuple(sorted(_scheduled_runs(job), key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
         tuple(map(run_state, job.open)),
-        next((run.error for run in reversed(job.open) if run.error), failures and failures.last.error),
+        next((run.error for run in reversed(job.open) if run.error), failures.last.error if failures else None),
         tuple(SkippedTimes(at(each.first_ms), at(each.last_ms), each.reason) for each in job.cursor.skipped),
         tuple(worker.node_id for worker in job.workers),
     )
@@ -336,7 +338,13 @@ def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
             lost = run.single_attempt and run.state == "ready" and run.current.attempts > 0
             began = moment(run.began or run.created)
             yield ScheduledRun(
-                moment(run.due_ms / 1000), began, None, "unknown" if lost else run.state, run.node_id or "", run.token, run.error
+                moment(run.due_ms / 1000),
+                began,
+                None,
+                "unknown" if lost else run.state,
+                run.node_id or "",
+                run.token,
+                run.error,
             )
     for each in job.history.runs:
         if each.due_ms is not None:

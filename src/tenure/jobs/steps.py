@@ -109,7 +109,9 @@ class Steps:
         self.unawaited: list[str] = []
         self._reached: set[str] = set()
 
-    async def step(self, name: str, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]) -> Any:
+    async def step(
+        self, name: str, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]
+    ) -> Any:
         claim = self.claim
         if name in self.unawaited:
             self.unawaited.remove(name)
@@ -140,7 +142,9 @@ class Steps:
         finally:
             self.busy = False
 
-    def _checked(self, name: Any, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]) -> _Terms:
+    def _checked(
+        self, name: Any, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]
+    ) -> _Terms:
         job, rejection = self.claim.job, self.claim.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise rejection(f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters")
@@ -161,7 +165,9 @@ class Steps:
         if not ttl and not job.accept_lost_writes:
             promises = job.storage.coordinator.promises
             if promises.records == "may_lose_writes":
-                hint = "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
+                hint = (
+                    "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
+                )
                 raise rejection(f"step {name!r} could happen twice, because {promises.store} may lose writes: {hint}")
         return _Terms(name, do, ttl, lookup, patience)
 
@@ -301,7 +307,11 @@ class _Call:
             try:
                 return await write()
             except CoordinationError as error:
-                if not (error.retryable or error.applied == "unknown") or job.stopping.is_set() or storage.monotonic() > until:
+                if (
+                    not (error.retryable or error.applied == "unknown")
+                    or job.stopping.is_set()
+                    or storage.monotonic() > until
+                ):
                     log.error(
                         "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
                         call.job, call.id, call.step, call.key, outcome and outcome.done, error,

@@ -57,7 +57,7 @@ def main() -> None:
 
     @tenure.job(coordinator, JOB, each=customers, options=OPTIONS)
     def bill(run: Run, customer: int) -> None:
-        run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_lasts=24 * 3600)
+        run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_ttl=24 * 3600)
 
     # Every worker submits the run, and it happens once.
     bill.submit(RUN)

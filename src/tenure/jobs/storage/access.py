@@ -139,7 +139,9 @@ class Access:
         found = await self._get(key)
         return None if found is None else decode(kind, key, found.value, found.version)
 
-    async def _list(self, kind: type[S], prefix: str, unreadable: list[tuple[str, Unreadable]] | None = None) -> dict[str, S]:
+    async def _list(
+        self, kind: type[S], prefix: str, unreadable: list[tuple[str, Unreadable]] | None = None
+    ) -> dict[str, S]:
         found: dict[str, S] = {}
         async for page, _ in self._raw_pages(prefix):
             found.update(readable(kind, page, unreadable))
@@ -165,7 +167,12 @@ class Access:
             except VersionConflictError:
                 raise
             except CoordinationError as error:
-                if pause_s is None or persist is None or not (error.retryable or error.applied == "unknown") or not persist():
+                if (
+                    pause_s is None
+                    or persist is None
+                    or not (error.retryable or error.applied == "unknown")
+                    or not persist()
+                ):
                     raise
                 unanswered = True
             await self.sleep(pause_s)

@@ -5,20 +5,17 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import re
 import struct
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
-from typing import Final, Literal, NamedTuple
+from typing import Final
 from weakref import WeakKeyDictionary
 
-from tenure.core import arguments
+import tenure.jobs.storage.keys as keys
 from tenure.core.backend import Backend, Loss, Write
-from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
+from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.jobs import states
-from tenure.jobs.storage.access import Access, Persistence, readable
 from tenure.jobs.codec import S, Unreadable, decode
 from tenure.jobs.records import (
     HISTORY_LENGTH,
@@ -37,7 +34,7 @@ from tenure.jobs.records import (
     Swept,
     WorkerRecord,
 )
-import tenure.jobs.storage.keys as keys
+from tenure.jobs.storage.access import Access, Persistence, readable
 from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
 from tenure.jobs.storage.messages import Message, ready_message
 from tenure.jobs.times import ms_of
@@ -314,7 +311,9 @@ class JobStorage(Access):
         added = {digest: (math.ceil(run.ended or 0), run.state == "cancelled")}
         while True:
             found = await self._get(key)
-            if await self._put_bucket(key, {**(_unpack(key, found.value) if found else {}), **added}, found and found.version):
+            if await self._put_bucket(
+                key, {**(_unpack(key, found.value) if found else {}), **added}, found.version if found else 0
+            ):
                 return
 
     async def expire_archive(self, job: str, before: float) -> None:
@@ -324,10 +323,10 @@ class JobStorage(Access):
                 if len(kept := {digest: run for digest, run in runs.items() if run[0] >= before}) < len(runs):
                     await self._put_bucket(key, kept, record.version)
 
-    async def _put_bucket(self, key: str, runs: dict[bytes, tuple[int, bool]], revision: int | None) -> bool:
+    async def _put_bucket(self, key: str, runs: dict[bytes, tuple[int, bool]], revision: int) -> bool:
         data = _ARCHIVE_FORMAT + b"".join(_ARCHIVED.pack(digest, *run) for digest, run in runs.items())
         try:
-            await self._write(Write(key.encode(), data if runs else None, None, revision or 0))
+            await self._write(Write(key.encode(), data if runs else None, None, revision))
         except VersionConflictError:
             return False
         return True
@@ -356,7 +355,8 @@ class JobStorage(Access):
             if not idle or not await self.is_resolved(run):
                 return
             with contextlib.suppress(VersionConflictError):
-                return await self.apply(run, states.resolved(run))
+                await self.apply(run, states.resolved(run))
+                return
 
     async def expire_resolutions(self, job: str, before: float, open_instances: set[str]) -> None:
         prefix = f"job/resolution/{job}/"
@@ -388,13 +388,18 @@ class JobStorage(Access):
             problems += [(key.removeprefix(folder), error) for key, error in unreadable]
         return {key.removeprefix(folder): record for key, record in found.items() if key != keys.DECLARED}
 
-    async def write(self, job: str, record: Registration | Cursor | History | Swept, persist: Persistence | None = None) -> bool:
+    async def write(
+        self, job: str, record: Registration | Cursor | History | Swept, persist: Persistence | None = None
+    ) -> bool:
         return await self._try_save(keys.FOLDERS[type(record)] + name_slot(job), record, persist=persist)
 
     async def register(self, wanted: Registration) -> None:
         """Write a registration unless it is there already."""
         while (found := await self.read(Registration, wanted.name)) != wanted:
-            if await self.write(wanted.name, replace(wanted, revision=found.revision if found else 0, unknown=found and found.unknown)):
+            if await self.write(
+                wanted.name,
+                replace(wanted, revision=found.revision if found else 0, unknown=found.unknown if found else None),
+            ):
                 return
 
     async def forget(self, job: str, *, keep_control: bool = False) -> None:
@@ -402,7 +407,9 @@ class JobStorage(Access):
         for kind, folder in reversed(keys.FOLDERS.items()):
             if kind is not Control:
                 await self._delete(folder + name_slot(job))
-            elif not keep_control and await self._delete(folder + name_slot(job), message=self._carried(Message("control"))):
+            elif not keep_control and await self._delete(
+                folder + name_slot(job), message=self._carried(Message("control"))
+            ):
                 await self._controls_written()
 
     async def record_history(self, job: str) -> None:

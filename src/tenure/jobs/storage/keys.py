@@ -118,5 +118,3 @@ def worker_key(lease_name: str) -> str:
 def bucket(job: str, id: str) -> tuple[str, bytes]:
     digest = sha256(slot(id).encode()).digest()
     return f"job/archive/{job}/{int.from_bytes(digest[-4:], 'big') % ARCHIVE_BUCKETS:x}", digest[:8]
-
-

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 from tenure.jobs.records import RunRecord
 from tenure.jobs.storage.keys import is_queued, slot
+
+Kind = Literal["ready", "cancel", "control", "workers", "died"]
 
 
 class Ready(NamedTuple):
@@ -31,7 +33,7 @@ class Message(NamedTuple):
     that those records have changed.
     """
 
-    kind: Literal["ready", "cancel", "control", "workers", "died"]
+    kind: Kind
     job: str = ""
     name: str = ""
     run: Ready | None = None
@@ -49,8 +51,8 @@ class Message(NamedTuple):
             if kind == "ready":
                 entry, run_slot, version, due, pause = more[:5]
                 return cls("ready", job, name, Ready(entry, run_slot, int(version), float(due), int(pause) or None))
-            if kind == "cancel" or kind == "control" or kind == "workers" or kind == "died":
-                return cls(kind, job, name)
+            kinds: tuple[Kind, ...] = get_args(Kind)
+            return cls(kinds[kinds.index(kind)], job, name)
         return None
 
 
@@ -58,5 +60,3 @@ def ready_message(run: RunRecord) -> Message | None:
     if run.entry is None or not is_queued(run.entry):
         return None
     return Message("ready", run.job, run=Ready.of(run.entry, run))
-
-

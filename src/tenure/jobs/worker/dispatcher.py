@@ -18,17 +18,16 @@ from weakref import WeakKeyDictionary
 
 from tenure.core.backend import Backend
 from tenure.core.coordinator import AsyncCoordinator
-from tenure.core.errors import LossReason, Unavailable, VersionConflictError
+from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.core.runtime.env import Timer
 from tenure.electors.context import AnyLease
 from tenure.jobs import states, sweep
 from tenure.jobs.claim import Claim, owner_of
-from tenure.jobs.definition import Definition
 from tenure.jobs.records import Entry, Owner, WorkerRecord
+from tenure.jobs.storage import NOTIFY, JobStorage, Message
+from tenure.jobs.ticker import register
 from tenure.jobs.worker.roster import Roster
 from tenure.jobs.worker.served import Served, complain
-from tenure.jobs.storage import NOTIFY, SOON_S, JobStorage, Message, is_queued, slot
-from tenure.jobs.ticker import register
 
 log = logging.getLogger(__name__)
 
@@ -379,7 +378,9 @@ class Dispatcher:
     def _check_clocks(self) -> None:
         wall, server = self.storage.clocks()
         if (skewed := abs(wall - server) > SKEW_WARNED_S) and not self._skewed:
-            log.warning("job.clock_skew ahead_s=%.0f hint=this machine's clock differs from the server's", wall - server)
+            log.warning(
+                "job.clock_skew ahead_s=%.0f hint=this machine's clock differs from the server's", wall - server
+            )
         if min(wall, server) < self._last_wall - 1.0:
             for served in self._served:
                 served.clock_went_back()
@@ -516,5 +517,3 @@ class Dispatcher:
         """A write of a run may have survived a loss without the entry that was written just before it."""
         for served in list(self._served):
             await sweep.sweep_if_due(served.job, self.storage, early=True)
-
-

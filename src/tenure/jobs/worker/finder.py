@@ -62,7 +62,9 @@ class Finder:
         listed_at: when the last listing began.
     """
 
-    def __init__(self, rank: Rank, is_alive: Callable[[Owner], bool | None], random: Callable[[], float] | None) -> None:
+    def __init__(
+        self, rank: Rank, is_alive: Callable[[Owner], bool | None], random: Callable[[], float] | None
+    ) -> None:
         self._rank, self._is_alive, self._random = rank, is_alive, random
         self._own: dict[str, tuple[Ready, float]] = {}
         self._order: list[tuple[float, str]] = []

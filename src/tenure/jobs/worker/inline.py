@@ -66,7 +66,9 @@ class InlineWorker:
         """Returns None if anything has changed."""
         job, storage = self._job, self._storage
         next_at, changed = math.inf, False
-        for entry in sorted(await storage.open_entries(job.name), key=lambda entry: entry.run.wake_at or entry.run.created):
+        for entry in sorted(
+            await storage.open_entries(job.name), key=lambda entry: entry.run.wake_at or entry.run.created
+        ):
             if (due := states.ready_at(entry.run)) is not None and due > storage.now():
                 next_at = min(next_at, due)
             elif due is not None:

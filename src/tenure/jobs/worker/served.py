@@ -13,12 +13,12 @@ from tenure.core.runtime.env import Timer
 from tenure.jobs.claim import Worker
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Outcome, work_on
-from tenure.jobs.worker.finder import Finder
 from tenure.jobs.records import Control
-from tenure.jobs.worker.roster import Roster
 from tenure.jobs.storage import JobStorage, Ready
 from tenure.jobs.ticker import Tick, tick
 from tenure.jobs.times import ms_of
+from tenure.jobs.worker.finder import Finder
+from tenure.jobs.worker.roster import Roster
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -176,7 +176,9 @@ class Served:
         run = None if ticks and not self._ticked_last else self._take()
         if run is not None:
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
-            self._execute(lambda: work_on(self.job, worker, run.slot, run.entry), lambda found: self._worked(run, found))
+            self._execute(
+                lambda: work_on(self.job, worker, run.slot, run.entry), lambda found: self._worked(run, found)
+            )
         elif ticks:
             self._tick_at, since_ms = math.inf, self._waiting_since_ms
             self._execute(lambda: tick(self.job, worker, since_ms), self._ticked)
@@ -290,4 +292,6 @@ def _longer(pause_s: float) -> float:
 
 def complain(storage: JobStorage, name: str, error: Exception) -> None:
     if not storage.coordinator.closed:
-        log.warning("job.retry name=%s error=%s", name, error, exc_info=None if isinstance(error, CoordinationError) else error)
+        log.warning(
+            "job.retry name=%s error=%s", name, error, exc_info=None if isinstance(error, CoordinationError) else error
+        )
