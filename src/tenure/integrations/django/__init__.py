@@ -27,6 +27,7 @@ from tenure.electors.results import ActionFailed, LeaseLost, Skipped
 from tenure.integrations._application import is_async
 from tenure.integrations._environment import Settings, check
 from tenure.integrations._threaded import ThreadedApplication
+from tenure.jobs.decorators import is_async
 
 with extra("django"):
     from asgiref.sync import ThreadSensitiveContext, sync_to_async
