@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ import pytest
 import tenure
 import tenure.electors
 import tenure.types
+from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.net.connection import SharedConnection
@@ -153,6 +156,42 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(
     assert list(coordinator.leases("closing-")) == []
 
 
+@pytest.mark.parametrize("step", ["settles", "on_reply"])
+def test_close_waits_for_a_caller_that_has_just_read_its_grant(
+    group: NodeGroup, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """The caller's thread is held up before ``step``, when the grant is known neither to the connection nor as a lease."""
+    original = getattr(AcquireRequest, step)
+    has_grant, close_began = threading.Event(), threading.Event()
+
+    def held_up(request: AcquireRequest, *args: Any) -> Any:
+        if not dispatcher.on_thread:
+            has_grant.set()
+            assert close_began.wait(20)
+        return original(request, *args)
+
+    def work() -> None:
+        with contextlib.suppress(LeaseLostError, Indeterminate):
+            while not has_grant.is_set():
+                with closing.acquire(f"just-granted-{step}") or pytest.fail("not granted"):
+                    pass
+
+    with tenure.connect(group.endpoints) as closing, ThreadPoolExecutor(2) as threads:
+        dispatcher = raft_of(closing).dispatcher
+        monkeypatch.setattr(AcquireRequest, step, held_up)
+        working = threads.submit(work)
+        assert has_grant.wait(20)
+        closed = threads.submit(closing.close)
+        eventually(lambda: dispatcher.closing, 20.0, "the client is closing")
+        # This runs after the I/O thread has decided for the first time whether it can stop.
+        dispatcher.post(close_began.set)
+        eventually(lambda: close_began.is_set() or closed.done(), 20.0, "the I/O thread has had its turn")
+        close_began.set()
+        working.result(20)
+        closed.result(20)
+    assert list(coordinator.leases(f"just-granted-{step}")) == []
+
+
 def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(
     group: NodeGroup, coordinator: tenure.Coordinator
 ) -> None:
@@ -180,10 +219,12 @@ def test_a_silent_node_costs_no_lease_and_no_call(group: NodeGroup, coordinator:
     (node,) = group.nodes
     with coordinator.acquire("warm") or pytest.fail("not granted"):
         node.pause()
-        threading.Timer(0.4, node.resume).start()
+        resuming = threading.Timer(0.4, node.resume)
         begun = boot_clock()
+        resuming.start()
         lease = coordinator.acquire("job")
         assert boot_clock() - begun > 0.3
+        resuming.join()
         assert lease is not None
         assert lease.release()
 

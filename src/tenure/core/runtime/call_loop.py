@@ -151,6 +151,11 @@ class CallLoop:
     # On the I/O thread.
 
     @property
+    def callers_busy(self) -> bool:
+        """Whether a caller's thread is handling a request itself, so it may have a grant that this thread cannot see yet."""
+        return False
+
+    @property
     def live(self) -> int:
         """The number of calls that are under way. A closing coordinator gives them a moment."""
         return 0

@@ -113,12 +113,14 @@ class Shutdown(ExitHook):
         self._timer = None
         now = loop.clock()
         held.remove_ended()
-        if not flush_until and (not held.leases or now >= self._close_by):
+        # Read first: once a caller's thread is done, its grant is among the held leases or the live requests.
+        callers_busy = loop.callers_busy
+        if not flush_until and (not (callers_busy or held.leases) or now >= self._close_by):
             if held.leases:
                 logger.warning("client.closed_with_leases count=%d: they run out by themselves", len(held.leases))
                 held.remove_all()
             flush_until = now + FLUSH_S
-        if flush_until and (not loop.live or now >= flush_until):
+        if flush_until and (not (callers_busy or loop.live) or now >= flush_until):
             self._stop()
         else:
             self._timer = loop.call_later(CLOSE_POLL_S, self._step, flush_until)
