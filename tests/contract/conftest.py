@@ -1,6 +1,6 @@
 """The coordinators and forms that every test of the contract runs against.
 
-All tests share the raft groups of a session, so each uses names of its own. ``-k client`` runs one kind of coordinator only.
+Tests share their coordinators and Raft groups, so each uses names of its own. ``-k client`` runs one kind of coordinator only.
 
 A test names the promises that it needs with the mark ``needs``. A test without the mark also runs on a backend that promises nothing.
 """
@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
+from tenure.core.runtime import logs
 from tests.contract.support_backend import PlainBackend, plain
 from tests.contract.support_forms import (
     Asyncio,
@@ -83,16 +84,14 @@ def _store(directory: Path) -> Iterator[Coordinators]:
     url = f"memory://{directory.name}"
     with tenure.connect(url) as one, tenure.connect(url) as other:
         yield Coordinators("store", one, other, url)
-        # Tests leave leases behind.
-        one.close(limit=0)
-        other.close(limit=0)
 
 
 _MAKERS = {"plain": _plain, "store": _store, "local": _local, "embedded": _embedded}
 
 
-@pytest.fixture(scope="session", params=[*_MAKERS, "client"])
+@pytest.fixture(scope="module", params=[*_MAKERS, "client"])
 def ways(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Coordinators]:
+    """Closed after each module. Otherwise the leases that tests leave behind would log warnings during unrelated tests."""
     kind: str = request.param
     opened = (
         _client(request.getfixturevalue("tenure_group"))
@@ -101,6 +100,9 @@ def ways(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     )
     with opened as made:
         yield made
+        made.one.close(limit=0)
+        made.other.close(limit=0)
+    logs.flush()
 
 
 @pytest.fixture(scope="session")

@@ -11,17 +11,12 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-import pytest
-
 from tenure.electors.background import background
 from tests.client.support import under_way
 from tests.contract.support_forms import PATIENCE_S
 from tests.support import eventually
 
 AT_ONCE = 25
-# Descriptors are counted for the whole process, and the session's Raft clients open new ones whenever a node is slow.
-# Switching the session-scoped fixture ``ways`` to a local coordinator closes those clients first.
-WITHOUT_RAFT_CLIENTS = [pytest.mark.usefixtures("ways"), pytest.mark.parametrize("ways", ["local"], indirect=True)]
 
 
 def _descriptors() -> int:

@@ -13,12 +13,10 @@ import pytest
 
 from tenure.testing import FakeCoordinator
 from tests.contract.support_forms import PATIENCE_S, LoopThread
-from tests.contract.support_leaks import WITHOUT_RAFT_CLIENTS, Count, batches
+from tests.contract.support_leaks import Count, batches
 from tests.contract.test_latch import CallbackLog, Latch
 from tests.contract.test_run_leaks import Broken, interrupt
 from tests.support import eventually
-
-pytestmark = WITHOUT_RAFT_CLIENTS
 
 
 class Rounds:

@@ -18,14 +18,14 @@ import tenure
 import tenure.types
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import PATIENCE_S, Call, Form, Work
-from tests.contract.support_leaks import WITHOUT_RAFT_CLIENTS, Count, batches
+from tests.contract.support_leaks import Count, batches
 from tests.core.test_interrupts import interrupted_at
 from tests.support import eventually
 
 # A blocking run takes at least this many instructions of ours.
 INSTRUCTIONS = 150
 
-pytestmark = [*WITHOUT_RAFT_CLIENTS, pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)]
+pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
 
 
 class Broken(Exception):
