@@ -80,9 +80,10 @@ def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_
     with tenure.local() as coordinator:
         latch = tenure.LeaderLatch(coordinator)
         states: list[str] = []
+        closer = threading.Thread(target=latch.close)
 
         def work() -> str:
-            threading.Thread(target=latch.close).start()
+            closer.start()
             eventually(lambda: not latch.is_leader, 10, "it is being closed")
             states.append(coordinator.state("poller").status)
             return "ignored"
@@ -90,6 +91,7 @@ def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_
         assert latch.run("poller", work) is None
         assert states == ["held"]
         assert coordinator.state("poller").status == "free"
+        closer.join()
 
 
 def test_a_cancelled_run_ends_its_work_and_gives_the_name_back() -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import pytest
@@ -27,9 +28,12 @@ def job(coordinator: Any, work: Callable[..., object]) -> AbstractContextManager
     return made
 
 
-def limit(coordinator: Any, work: Callable[..., object]) -> AbstractContextManager[object]:
-    threading.Thread(target=Limit(coordinator, "name", 1)(work), daemon=True).start()
-    return nullcontext()
+@contextmanager
+def limit(coordinator: Any, work: Callable[..., object]) -> Iterator[None]:
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(Limit(coordinator, "name", 1)(work))
+        yield
+        running.result()
 
 
 WAYS: dict[str, Callable[[Any, Callable[..., object]], AbstractContextManager[object]]] = {

@@ -73,6 +73,8 @@ class Dispatcher(CallLoop, LinkOwner):
         super().__init__(env)
         # What callers' threads have sent, and the I/O thread does not watch yet.
         self._asked: dict[Request, None] = {}
+        # The requests that callers' threads are working on at this moment.
+        self._asking: dict[Request, None] = {}
         # If this process dies, its leases are found by it.
         self._own_half = hello.incarnation[:CLIENT_KEY_BYTES]
         self._ready: deque[Request] = deque()
@@ -110,6 +112,15 @@ class Dispatcher(CallLoop, LinkOwner):
         If nobody else waits for a reply, a blocked caller reads it itself. The I/O thread takes the request over if anything but a quick
         and expected reply comes.
         """
+        try:
+            # Before the check of ``closing``, so a shutdown either sees this request or prevents it.
+            self._asking[request] = None
+            asked = self._ask(request, deadline)
+        finally:
+            del self._asking[request]
+        return asked
+
+    def _ask(self, request: Request, deadline: float) -> bool:
         link = self.link
         connection = link.connection
         if connection is None or self.closing or not link.awake or self._busy:
@@ -219,6 +230,11 @@ class Dispatcher(CallLoop, LinkOwner):
     @property
     def _busy(self) -> bool:
         return self._in_flight + len(self._asked) >= IN_FLIGHT_MAX
+
+    @property
+    def callers_busy(self) -> bool:
+        # In this order, because a caller's thread posts the rest of its work before it leaves ``ask``.
+        return bool(self._asking or self._inbox)
 
     @property
     def live(self) -> int:
