@@ -74,7 +74,8 @@ def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object
         holders.await_next()
         os.kill(frozen, signal.SIGCONT)
         if restart is not None:
-            holders.await_next()
+            # A process that has never been accepted cannot tell every starting server from one that refuses its account.
+            holders.await_all()
             restart()
         holders.await_all()
     holders.check()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from tests.house import ROOT
 from tests.stores.support_etcd import Etcd
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, http, refusal
 from tests.stores.support_servers import Server
+from tests.support import eventually
 from tests.support_required import needs
 
 
@@ -108,6 +111,43 @@ def test_account_without_the_role_is_shown_the_role(server: ApiServer) -> None:
     shipped = (ROOT / "deploy/kubernetes/leases-role.yaml").read_text()
     assert shipped.strip() in refusal(f"{server.url}&context=default", tenure.UsageError)
     assert "forbidden" in refusal(server.url.replace("://", "://default"), tenure.UsageError)
+
+
+@pytest.mark.parametrize("ready", [False, True], ids=["still-starting", "ready-meanwhile"])
+def test_refusal_by_a_starting_server_is_not_final(
+    server: ApiServer, monkeypatch: pytest.MonkeyPatch, ready: bool
+) -> None:
+    from tenure.stores.providers._http import Reply, Servers
+
+    refusals = [Reply(403, {"message": "forbidden"}, "")] * (1 if ready else 2)
+    ask = Servers.ask
+    monkeypatch.setattr(Servers, "ask", lambda *args: refusals.pop() if refusals else ask(*args))
+    with contextlib.closing(lookup.find(server.url).store()) as store:
+        if not ready:
+            with pytest.raises(tenure.Unavailable, match="not ready"):
+                store.open(10.0)
+        store.open(10.0)
+
+
+@pytest.mark.long
+def test_first_contact_during_a_restart_is_never_a_usage_error(server: ApiServer) -> None:
+    def opens() -> bool:
+        with contextlib.closing(lookup.find(server.url).store()) as store:
+            try:
+                store.open(10.0)
+            except (tenure.UsageError, AuthenticationError):
+                raise
+            except Exception:
+                return False
+        return True
+
+    for _ in range(3):
+        server.stop()
+        with ThreadPoolExecutor(4) as threads:
+            clients = [threads.submit(eventually, opens, 60.0, "the store opens") for _ in range(4)]
+            server.start()
+        for client in clients:
+            client.result()
 
 
 def test_wrong_token_and_broken_kubeconfig_are_reported_without_the_token(server: ApiServer, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import time
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -55,6 +56,11 @@ subjects:
 def _words(text: str) -> str:
     """The part of ``text`` that is valid in a name and in a label."""
     return re.sub("[^a-z0-9]+", "-", text.lower())[:44].strip("-")
+
+
+def _left_s(until: float) -> float:
+    """urllib3 needs a positive timeout."""
+    return max(0.001, until - time.monotonic())
 
 
 def _seen(lease: Any, now: float | None) -> Seen:
@@ -139,8 +145,14 @@ class KubernetesStore(Store):
         assert self._server is not None
         # This also reads a rotated token.
         headers = {each["key"]: each["value"] for each in self._configuration.auth_settings().values() if each["value"]}
+        verb, until = method + path[:1], time.monotonic() + timeout
         reply = self._server.ask(method, self._leases + path, body, headers, timeout)
-        verb = method + path[:1]
+        if reply.status in (401, 403) and verb not in self._allowed:
+            # A server that is starting refuses every account. So only a refusal after it has reported ready is final.
+            ready = self._server.ask("GET", "/readyz", None, headers, _left_s(until))
+            if ready.status not in (200, 401):
+                raise Unavailable(f"the API server is not ready: {reply}")
+            reply = self._server.ask(method, self._leases + path, body, headers, _left_s(until))
         if reply.status in (200, 201, 409) or (
             reply.status == 404 and reply.body.get("details", {}).get("kind") == "leases"
         ):
