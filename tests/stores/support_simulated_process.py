@@ -103,7 +103,7 @@ class Process:
     def _assemble(self) -> None:
         world = self.world
         target = lookup.find(f"memory:?max_connections={self.random.choice((2, 5, 5))}")
-        self.loop = loop = Loop(self, target)  # type: ignore[arg-type]
+        self.loop = loop = Loop(self, target)  # type: ignore[arg-type]  # only the part of Timers that stores use
         loop.process, loop.sender._batches = self, world.batches
         loop.promised(Promises("simulation"))
         self.documents = Documents(loop, 0.0, True)

@@ -93,7 +93,8 @@ class Servers:
             for each in (urlsplit(f"//{host}") for host in hosts.split(","))
         ]
         self._given = tuple(self._seeds)
-        given = redis.connection.parse_url(f"{scheme}://{credentials}{at}host/{database}?{parts.query}")  # type: ignore[no-untyped-call]
+        single = f"{scheme}://{credentials}{at}host/{database}?{parts.query}"
+        given = redis.connection.parse_url(single)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
         given = {name: value for name, value in given.items() if name not in _IGNORED}
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
         if "ssl_cert_reqs" in given:
