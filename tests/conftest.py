@@ -14,6 +14,7 @@ import pytest
 
 import pytest_tenure
 from tests.repeat_failures import pytest_pycollect_makeitem as pytest_pycollect_makeitem
+from tests.support_orphans import adopt_orphans as adopt_orphans
 from tests.support_postgres import postgres as postgres
 
 # Options of tenure commands that this run was started with are not for the commands that the tests start.

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems l
 FAMILY = """
 import os, subprocess, sys
 from tenure.core.runtime.processes import left_running, origin_of, own_mark
+from tenure.testing import eventually
 mark = own_mark()
 def start(code):
     return subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -37,7 +38,8 @@ childs = int(child.stdout.readline())
 origin = origin_of(child.pid)
 assert left_running(childs, origin) == child.pid, "its parent is not its child"
 child.communicate("")
-assert left_running(childs, origin) is None
+# An unrelated process that init has just adopted counts, too, until it ends.
+eventually(lambda: left_running(childs, origin) is None, 20.0)
 assert left_running(mark, origin_of(os.getpid())) == os.getpid()
 """
 LATE = """
@@ -155,6 +157,7 @@ def test_a_mark_is_carried_by_all_that_a_process_starts(program: str) -> None:
 
 
 @pytest.mark.shows("J4")
+@pytest.mark.usefixtures("adopt_orphans")
 def test_processes_that_lost_the_mark_cannot_run_away() -> None:
     subprocess.run([sys.executable, "-c", RUNNING_AWAY, "unmarked"], env=environ(), check=True, timeout=60)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import multiprocessing
 import os
 import resource
-import signal
 import socket
 import subprocess
 import sys
@@ -118,12 +117,14 @@ def hold(endpoints: str, start: str, renewed: bool = False) -> None:
 
 def hold_again_and_again(endpoints: str) -> None:
     """For each line of the input, a new process that holds the name. Forks cost less than programs."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     # Import now what every child needs.
     tenure.local().close()
+    child = 0
     for line in sys.stdin:
-        if os.fork() == 0:
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        # The last holder is reaped only now, because a busy witness can only accept the connection of a process that still exists.
+        if child:
+            os.waitpid(child, 0)
+        if (child := os.fork()) == 0:
             hold(endpoints, line.strip())
 
 

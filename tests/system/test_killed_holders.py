@@ -148,6 +148,7 @@ def test_it_is_not_free_while_something_runs_that_the_process_had_started(
 
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("left", ["unmarked", "su", "runuser"])
+@pytest.mark.usefixtures("adopt_orphans")
 def test_child_that_lost_the_mark_keeps_the_name_taken(
     group: Backend, coordinator: tenure.Coordinator, left: str
 ) -> None:
@@ -164,6 +165,7 @@ def test_child_that_lost_the_mark_keeps_the_name_taken(
 
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "terminated"])
+@pytest.mark.usefixtures("adopt_orphans")
 def test_lock_keeps_its_name_while_the_child_of_su_runs(
     group: Backend, coordinator: tenure.Coordinator, tmp_path: Path, number: int
 ) -> None:
@@ -220,10 +222,15 @@ def test_only_leases_with_free_early_are_released_and_min_lease_time_holds(
     group: Backend, coordinator: tenure.Coordinator
 ) -> None:
     program = EXITS.replace("os._exit", "c.acquire('early'); c.acquire('minimum', min_lease_time=30); os._exit")
-    subprocess.run([sys.executable, "-c", program, group.endpoints, "late", "False"], env=environ(), check=True)
-    eventually(
-        lambda: [each.name for each in coordinator.leases() if each.name in ("early", "late", "minimum")] == ["late"]
-    )
+    with subprocess.Popen([sys.executable, "-c", program, group.endpoints, "late", "False"], env=environ()) as holder:
+        # It is not reaped yet, because a busy witness can only accept the connection of a process that still exists.
+        os.waitid(os.P_PID, holder.pid, os.WEXITED | os.WNOWAIT)
+        eventually(
+            lambda: (
+                [each.name for each in coordinator.leases() if each.name in ("early", "late", "minimum")] == ["late"]
+            )
+        )
+    assert holder.returncode == 0
     assert coordinator.acquire("minimum") is None
 
 
@@ -332,7 +339,11 @@ def test_a_killed_worker_that_runs_a_node_is_missed_by_the_others(tmp_path: Path
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("I8")
 def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> None:
-    """Every tenth holder leaves a worker behind."""
+    """Every tenth holder leaves a worker behind.
+
+    Do not start daemons on the machine during this test, because the witness waits for each unmarked one that is younger
+    than the holder.
+    """
     took_s = []
     holders = Holder(group.endpoints, "again")
     try:
