@@ -9,10 +9,12 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections.abc import Generator
 
 import pytest
 
 import pytest_tenure
+from tenure.core.runtime import logs
 from tests.repeat_failures import pytest_pycollect_makeitem as pytest_pycollect_makeitem
 from tests.support_orphans import adopt_orphans as adopt_orphans
 from tests.support_postgres import postgres as postgres
@@ -42,6 +44,15 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = os.environ.get("PYTHONHASHSEED", "random")
     if seed != "random" and config.getoption("--hypothesis-seed") is None:
         config.option.hypothesis_seed = seed
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None, None, None]:
+    """I/O threads log through a background thread. Wait for it, so that no record shows up in the next test's ``caplog``."""
+    try:
+        return (yield)
+    finally:
+        logs.flush()
 
 
 def pytest_report_header() -> str:

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
-from tenure.core.runtime import logs
 from tests.contract.support_backend import PlainBackend, plain
 from tests.contract.support_forms import (
     Asyncio,
@@ -102,7 +101,6 @@ def ways(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         yield made
         made.one.close(limit=0)
         made.other.close(limit=0)
-    logs.flush()
 
 
 @pytest.fixture(scope="session")
