@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -190,6 +191,19 @@ def test_close_waits_for_a_caller_that_has_just_read_its_grant(
         working.result(20)
         closed.result(20)
     assert list(coordinator.leases(f"just-granted-{step}")) == []
+
+
+def test_error_of_a_signal_handler_is_not_mistaken_for_a_closed_loop(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert coordinator.ready()
+    connection: Any = raft_of(coordinator).dispatcher.link.connection
+    env = Mock(wraps=connection._stream._env)
+    env.call_from_thread.side_effect = [RuntimeError("Event loop is closed"), RuntimeError("time limit")]
+    monkeypatch.setattr(connection._stream, "_env", env)
+    connection._stream._catch_up_soon()
+    with pytest.raises(RuntimeError, match="time limit"):
+        connection._stream._catch_up_soon()
 
 
 def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(
