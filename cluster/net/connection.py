@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import logging
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
+from tenure.core.runtime.env import is_closed_loop
 from tenure.core.runtime.forks import release_after_fork
 
 logger = logging.getLogger(__name__)
@@ -150,9 +150,11 @@ class SharedConnection(Receiver):
         return self._socket.fd
 
     def _catch_up_soon(self) -> None:
-        # The loop may be closed by now.
-        with contextlib.suppress(RuntimeError):
+        try:
             self._env.call_from_thread(self._catch_up)
+        except RuntimeError as error:
+            if not is_closed_loop(error):
+                raise
 
     def _catch_up(self) -> None:
         self.write(b"")

@@ -239,6 +239,8 @@ def test_leader_whose_store_or_executor_fails_steps_down(fault: str, monkeypatch
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     def broken(*arguments: object) -> None:
+        # A leader does not step down while a job runs, and update_job is called right after one was submitted.
+        eventually(lambda: not first._executors["default"]._instances.get("job"), 10.0, "the job has ended")
         raise OSError("no connection")
 
     with tenure.local() as coordinator:

@@ -192,6 +192,11 @@ def test_long_queue_in_one_process_does_not_slow_the_hand_over(
 def test_holders_of_one_group_share_their_renewals(server: Any, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def crowd(far: str) -> None:
         async with await tenure.aio.connect(far) as coordinator:
+            # When the listener connects, it checks every lease that is held. Those reads must not be counted.
+            assert await coordinator.ready()
+            loop: Any = coordinator.blocking._backend.loop
+            loop.post(loop.listen)
+            eventually(lambda: loop.listening, 20.0, "the listener is connected")
             taking = (coordinator.acquire("job", max_leaders=100, lease_time=60) for _ in range(100))
             leases = [lease for lease in await asyncio.gather(*taking) if lease]
             assert len({lease.slot for lease in leases}) == 100
