@@ -15,7 +15,7 @@ import pytest
 
 import tenure
 from tenure.core.runtime import logs
-from tenure.stores import Seen, holding, lookup
+from tenure.stores import Seen, Swap, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
@@ -312,3 +312,38 @@ def test_task_with_many_requests_takes_turns_with_others(url: str, monkeypatch: 
         run(coordinator, start)
         eventually(lambda: "other" in keys, 5.0, "the other task has been served")
     assert keys.index("other") < 4
+
+
+def _keys_sent_beside_a_backlog(url: str, monkeypatch: pytest.MonkeyPatch, losers: int) -> str:
+    """Queue ``losers`` tasks whose swap is refused four times, then 20 reads. Returns the first letter of each key, as sent."""
+    keys, ask = [], StoreLoop._ask
+
+    def recorded(loop: StoreLoop, request: Any, timeout_s: float) -> object:
+        if request.key in ("swap", "read"):
+            keys.append(request.key[0])
+        return ask(loop, request, timeout_s)
+
+    def lose(backend: StoreBackend) -> Rule[None]:
+        for _ in range(4):
+            yield from backend.documents.swap(Swap("swap", "an old version", None))
+
+    def start(backend: StoreBackend) -> Rule[object]:
+        for _ in range(losers):
+            backend._holding.spawn("loser", lambda _: lose(backend))
+        for _ in range(20):
+            backend._holding.spawn("backlog", lambda _: backend.documents.read("read"))
+        return backend.documents.read("start")
+
+    with tenure.connect(f"{url}?max_connections=1", timeout=30) as coordinator:
+        monkeypatch.setattr(StoreLoop, "_ask", recorded)
+        run(coordinator, start)
+        eventually(lambda: len(keys) == 4 * losers + 20, 10.0, "all requests have been sent")
+    return "".join(keys)
+
+
+def test_retry_of_a_refused_swap_does_not_wait_behind_a_backlog(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _keys_sent_beside_a_backlog(url, monkeypatch, 1).startswith("srsrsrs")
+
+
+def test_retries_of_refused_swaps_do_not_starve_other_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "ss" not in _keys_sent_beside_a_backlog(url, monkeypatch, 3).lstrip("s")

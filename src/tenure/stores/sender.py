@@ -32,6 +32,7 @@ class Owner(Protocol):
     """The task that a request belongs to. See ``Task`` for the attributes."""
 
     urgent: bool
+    retrying: bool
     patience_s: float
 
     def delivered(self, job: Job, answer: Any) -> None: ...
@@ -53,6 +54,18 @@ class Job:
     sent: bool = False
     sent_at: float = 0.0
     dropped: bool = False
+
+
+def _place_of_retry(queue: deque[Job]) -> int:
+    """Return where to insert the request of a task whose swap was refused.
+
+    At the end of a long queue, the next swap would be out of date again before it is sent, so the task might never succeed. Retries
+    therefore go to the front, where they alternate with the other requests so that they cannot starve them.
+    """
+    for place, (before, after) in enumerate(itertools.pairwise(queue), 1):
+        if not (before.owner.retrying or after.owner.retrying):
+            return place
+    return len(queue)
 
 
 class Sender:
@@ -88,7 +101,10 @@ class Sender:
     def add(self, *jobs: Job) -> None:
         if not (self._flights or self._held):
             self._busy_since = self._loop.clock()
-        (self._urgent if jobs[0].owner.urgent else self._ordinary).extend(jobs)
+        owner = jobs[0].owner
+        queue = self._urgent if owner.urgent else self._ordinary
+        for job in jobs:
+            queue.insert(_place_of_retry(queue) if owner.retrying else len(queue), job)
         self._pump()
 
     def finished(self, jobs: list[Job], answers: list[Any]) -> None:

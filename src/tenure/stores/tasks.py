@@ -84,12 +84,13 @@ class Task(Awaited, Generic[T]):
         instead: the value for a caller whose call got no answer. None: it gets the error.
         background: closing does not wait for it.
         urgent: it goes before the tasks that wait for a turn or a connection, and may use the reserved connection.
+        retrying: its last swap was refused, so its requests go near the front of the queue.
         patience_s: how long it waits behind one other task before it assumes that this one hangs.
         ends_quietly: a caller that gives up gets None.
         retry_max_s: the longest pause before the rule starts again.
     """
 
-    unsure = background = urgent = ends_quietly = False
+    unsure = background = urgent = retrying = ends_quietly = False
     wanted: Callable[[], bool] | None = None
     ended: Callable[[BaseException | None], object] | None = None
     undo: Callable[[T], object] | None = None
@@ -170,6 +171,8 @@ class Task(Awaited, Generic[T]):
             self._failed(answer)
             return
         self._retry_s = RETRY_MIN_S
+        if isinstance(job.request, Swap) and job is self._jobs[0]:
+            self.retrying = not answer[0]
         if self._turn is not None:
             self._turn.moved_at = self._loop.clock()
         if isinstance(self._request, Together):
