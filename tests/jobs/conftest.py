@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -9,9 +10,9 @@ import tenure
 from tests.contract.support_backend import plain
 
 
-@pytest.fixture(params=["local", "plain", pytest.param("sqlite", marks=pytest.mark.long)])
+@pytest.fixture(params=["local", "plain", "memory", pytest.param("sqlite", marks=pytest.mark.long)])
 def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
-    """The raft client, a backend without any optional part, and a store."""
-    target = {"local": "local", "sqlite": f"sqlite:///{tmp_path}/leases.db"}.get(request.param)
-    with plain() if target is None else tenure.connect(target) as opened:
+    """The Raft client, a backend without any optional feature, and two stores."""
+    targets = {"local": "local", "memory": f"memory://{uuid4().hex}", "sqlite": f"sqlite:///{tmp_path}/leases.db"}
+    with plain() if request.param == "plain" else tenure.connect(targets[request.param]) as opened:
         yield opened

@@ -1,4 +1,4 @@
-"""For the tests of jobs: a service that counts, and both forms of a job behind one blocking face."""
+"""Helpers for the tests of jobs."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.records import Records
+from tenure.core.backend import Write
 from tenure.jobs import Job, RunState
+from tenure.jobs.storage.access import Access
 
-QUICK = tenure.JobOptions(backoff=(0, 0), poll=0.01)
+QUICK: dict[str, Any] = {"backoff": (0, 0)}
+"""Options for a job that retries immediately: ``tenure.job(coordinator, "job", **QUICK)``."""
 DAY = 24 * 3600
 
 
 class Killed(BaseException):
-    """Stands for kill -9: a job writes nothing after it."""
+    """Simulates kill -9. The attempt ends without saving its outcome."""
 
 
 def kill(*_: object) -> Any:
@@ -56,18 +58,41 @@ def stepping(
     coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any
 ) -> Job:
     """One process's copy of a job with one step."""
-    return tenure.job(coordinator, "job", version=version, options=QUICK)(lambda run: run.step(step, do, **terms))
+    return tenure.job(coordinator, "job", version=version, **QUICK)(lambda run: run.step(step, do, **terms))
 
 
 def before_write(
     monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1
 ) -> None:
-    put, left = Records.put, [times]
+    """Call ``act`` before the next writes for which ``when(key, value)`` is true. The value of a deletion is empty."""
+    real, left = Access._write, [times]
 
-    def interrupted(self: Records, key: str, value: bytes, **options: Any) -> Any:
-        if left[0] and when(key, value):
+    async def interrupted(self: Access, write: Write) -> Any:
+        if left[0] and when(write.key.decode(), write.value or b""):
             left[0] -= 1
             act()
-        return put(self, key, value, **options)
+        return await real(self, write)
 
-    monkeypatch.setattr(Records, "put", interrupted)
+    monkeypatch.setattr(Access, "_write", interrupted)
+
+
+def record_writes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Returns a list to which the key of every further write or deletion is appended."""
+    keys: list[str] = []
+    real = Access._write
+
+    async def recorded(self: Access, write: Write) -> Any:
+        keys.append(write.key.decode())
+        return await real(self, write)
+
+    monkeypatch.setattr(Access, "_write", recorded)
+    return keys
+
+
+def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
+    return sorted(key for prefix in prefixes for key in coordinator.records.list(prefix))
+
+
+def entries(coordinator: tenure.Coordinator) -> list[str]:
+    """The keys of all queue entries, including those of runs that are due later or parked."""
+    return stored_keys(coordinator, "job/queue/", "job/later/", "job/parked/")
