@@ -90,7 +90,7 @@ def record_writes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
-    return sorted(key for prefix in prefixes for key in coordinator.records.list(prefix))
+    return sorted(key for prefix in prefixes for key, _ in coordinator.records.list(prefix))
 
 
 def entries(coordinator: tenure.Coordinator) -> list[str]:
