@@ -1,37 +1,47 @@
-"""Puts the entries of another scheduler into the list of all jobs, and follows what operators want of them."""
+"""Puts the entries of another scheduler into the list of all jobs, and carries out operators' commands for them."""
 
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from tenure.core.coordinator import Coordinator
-from tenure.core.errors import CoordinationError
-from tenure.core.jobs.ledger import Store
-from tenure.core.jobs.registry import PREFIX, About, Kind, about_key, register
-from tenure.core.jobs.schedules import Control, Outcome, RunLog, control_key, log_key, ms_of
+from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import Lease
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import (
+    SKIPS_KEPT,
+    Control,
+    Cursor,
+    Kind,
+    Registration,
+    Skip,
+    Summary,
+    describe,
+    traceback_of,
+)
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.times import ms_of, run_id
 
 log = logging.getLogger(__name__)
 
-# How often the leader looks for requests, and writes down what has run.
+# How often the leader polls for requests, and records what has run.
 LOOK_S: Final = 2.0
+# However often entries change, updating the list takes at most this share of the time.
 SHARE: Final = 0.2
 TIMEOUT_S: Final = 1.0
-# An estimate of the next time that moves by less is not written again.
+# An estimate of the next time that moves by less than this is not written again.
 NEXT_STEP_MS: Final = 1000
 NOTES_MAX: Final = 10_000
 
 
-class Entry(NamedTuple):
-    """One periodic entry. ``run`` hands it out once; None: it cannot run now."""
+class SchedulerEntry(NamedTuple):
+    """One periodic entry. ``run`` starts it once, and is None while it cannot run."""
 
     name: str
     times: str
@@ -39,75 +49,74 @@ class Entry(NamedTuple):
     run: Callable[[], object] | None
 
 
-Entries = Callable[[list[str]], Iterable[Entry]]
+Entries = Callable[[list[str]], Iterable[SchedulerEntry]]
 """Gets the names that are in the list now, and returns the entries that exist."""
 
 
-class _Note(NamedTuple):
-    name: str
-    due_ms: int
-    began_ms: int
-    ended_ms: int
-    outcome: Outcome
-    error: BaseException | None
-
-
-class Listing:
+class SchedulerListing:
     """The entries of the scheduler that leads ``owner``. Only ``paused`` makes the scheduler wait: the rest happens on a thread.
 
     Args:
-        usual: whether ``owner`` is the default name. Otherwise it stands before each entry's name, which keeps applications apart.
+        usual: whether ``owner`` is the default name. Otherwise it is the prefix of each entry's name, which keeps applications apart.
     """
 
     def __init__(self, coordinator: Coordinator, kind: Kind, owner: str, entries: Entries, *, usual: bool) -> None:
         self._coordinator, self._kind, self._owner, self._entries = coordinator, kind, owner, entries
-        self._store = Store(coordinator.blocking, TIMEOUT_S)
+        self._storage = JobStorage(coordinator.blocking, TIMEOUT_S)
         self._prefix = "" if usual else f"{owner}:"
-        self._notes: deque[_Note] = deque(maxlen=NOTES_MAX)
+        self._notes: deque[tuple[str, Summary]] = deque(maxlen=NOTES_MAX)
         self._changed = threading.Event()
         self._lease: Lease | None = None
         self._writing = threading.Lock()
-        # By name, what is written. None: it was not read yet.
+        # The registered schedule of each entry, by name. None until the registrations have been read.
         self._times: dict[str, str | None] | None = None
-        self._next_ms: dict[str, float] = {}
+        self._cursors: dict[str, Cursor] = {}
 
     def paused(self, name: str) -> bool:
-        """Raises CoordinationError if the nodes do not answer."""
-        name = self._prefix + name
-        return Control.read(name, without_loop(self._store.get(control_key(name)))).paused
+        """Raises CoordinationError if the backend does not answer."""
+        control = without_loop(self._storage.read(Control, self._prefix + name))
+        return control is not None and control.paused
 
     def note(
-        self, name: str, due: datetime, began: datetime, ended: datetime, outcome: Outcome, error: BaseException | None
+        self,
+        name: str,
+        due: datetime,
+        ended: datetime,
+        error: BaseException | None,
+        success: Literal["done", "sent"] = "done",
     ) -> None:
-        """Add a run to the history, soon."""
-        self._notes.append(_Note(self._prefix + name, ms_of(due), ms_of(began), ms_of(ended), outcome, error))
+        """Add a run to the history, in the background."""
+        began, end = due.timestamp(), ended.timestamp()
+        run = Summary(run_id(ms_of(began)), success, end, began, max(0.0, end - began), ms_of(began))
+        if error is not None:
+            run = replace(run, state="failed", error=describe(error), traceback=traceback_of(error))
+        self._notes.append((self._prefix + name, run))
 
     def changed(self) -> None:
         """An entry was added or changed."""
         self._changed.set()
 
     def lead(self, lease: Lease) -> None:
-        """Keep the list while ``lease`` lasts. Idempotent."""
+        """Maintain the list while ``lease`` lasts. Idempotent."""
         if lease is not self._lease:
             self._lease = lease
             threading.Thread(target=self._keep, args=(lease,), name="tenure-listing", daemon=True).start()
 
     def finish(self, ending: Lease | None = None) -> None:
-        """Write down the last runs, and end the thread. ``ending``: only if it works under this lease."""
+        """Record the last runs, and end the thread. With ``ending``, only if it works under that lease."""
         lease = self._lease
         if lease is not None and ending in (None, lease):
             self._lease = None
             self._changed.set()
             if self._notes and lease.confidence == "held":
-                self._guarded(lambda: self._write_notes(lease))
+                self._guarded(lambda: without_loop(self._write_notes(lease)))
 
     def _keep(self, lease: Lease) -> None:
-        self._times, self._next_ms, clock = None, {}, self._coordinator.monotonic
+        self._times, self._cursors, clock = None, {}, self._coordinator.monotonic
         while self._lease is lease and lease.confidence != "lost":
             self._changed.clear()
             began = clock()
-            self._guarded(lambda: self._look(lease))
-            # However often entries change, this takes a small part of the time.
+            self._guarded(lambda: without_loop(self._update(lease)))
             lease.lost.wait(min((clock() - began) / SHARE, LOOK_S))
             self._changed.wait(max(LOOK_S, self._coordinator.promises.poll_interval))
 
@@ -117,81 +126,83 @@ class Listing:
                 work()
         except Exception as error:
             if not self._coordinator.closed:
-                log.info(
-                    "job.retry name=%s error=%s",
-                    self._owner,
-                    error,
-                    exc_info=None if isinstance(error, CoordinationError) else error,
-                )
+                cause = None if isinstance(error, CoordinationError) else error
+                log.info("job.retry name=%s error=%s", self._owner, error, exc_info=cause)
 
-    def _look(self, lease: Lease) -> None:
+    async def _update(self, lease: Lease) -> None:
+        storage = self._storage
         if (listed := self._times) is None:
-            found = [about for _, about in without_loop(self._store.all(About, PREFIX))]
+            found = (await storage.read_all(Registration)).values()
             listed = self._times = {about.name: about.times for about in found if about.owner == self._owner}
         entries = {
             self._prefix + entry.name: entry
             for entry in self._entries([name.removeprefix(self._prefix) for name in listed])
         }
         for name in listed.keys() - entries.keys():
-            self._forget(name)
+            await self._forget(name)
             del listed[name]
         for name, entry in entries.items():
             if listed.get(name) != entry.times and self._lease is lease:
-                without_loop(register(self._store, About(name, self._kind, entry.times, owner=self._owner)))
+                await storage.register(Registration(name, self._kind, entry.times, owner=self._owner))
                 listed[name] = entry.times
-        self._write_notes(lease)
-        steered = dict(self._coordinator.records.list("schedule/", timeout=TIMEOUT_S))
-        began = self._coordinator.history_began
+        await self._write_notes(lease)
+        await storage.refresh_controls()
         for name, entry in entries.items():
             if self._lease is not lease:
                 return
-            next_ms = None if entry.next_run is None else ms_of(entry.next_run)
-            if abs((next_ms or 0) - self._next_ms.get(name, math.inf)) > NEXT_STEP_MS:
-                self._change(name, lambda before, next_ms=next_ms: replace(before, next_ms=next_ms))  # type: ignore[misc]
-                self._next_ms[name] = next_ms or 0
-            control = steered.get(control_key(name))
-            # A request that came with a backup may have been followed since.
-            if control is not None and entry.run is not None and began(control.version) == began(lease.token):
-                self._follow(name, Control.read(name, control).requested_ms, entry.run, lease)
+            if name not in self._cursors:
+                self._cursors[name] = await storage.read(Cursor, name) or Cursor()
+            cursor, next_ms = self._cursors[name], None if entry.next_run is None else ms_of(entry.next_run.timestamp())
+            if abs((next_ms or 0) - (cursor.next_ms or 0)) > NEXT_STEP_MS:
+                await self._write_cursor(name, replace(cursor, next_ms=next_ms))
+            if entry.run is not None and storage.control(name).requested_ms > cursor.followed_ms:
+                await self._follow(name, entry.run, lease)
 
-    def _follow(self, name: str, requested_ms: int, run: Callable[[], object], lease: Lease) -> None:
-        """Write down that the request is followed, and then run. So it runs at most once."""
+    async def _follow(self, name: str, run: Callable[[], object], lease: Lease) -> None:
+        """Record that the request is followed before running it, so that it runs at most once."""
+        control, losses = self._storage.control(name), await self._storage.losses()
+        requested_ms = control.requested_ms
+        cursor = replace(self._cursors[name], followed_ms=requested_ms)
+        # The lost writes may have recorded that this request was followed.
+        suspect = any(control.revision < loss.first_version or requested_ms <= ms_of(loss.until) for loss in losses)
+        if suspect:
+            cursor.skipped = [*cursor.skipped, Skip(requested_ms, requested_ms, "lost_writes")][-SKIPS_KEPT:]
         lease.check()
-        if requested_ms and self._change(
-            name, lambda before: replace(before, followed_ms=max(requested_ms, before.followed_ms or 0))
-        ):
+        await self._write_cursor(name, cursor)
+        if suspect:
+            id = run_id(requested_ms)
+            log.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, "lost_writes")
+        else:
             run()
 
-    def _forget(self, name: str) -> None:
-        self._next_ms.pop(name, None)
-        # A pause stays, for an entry that comes back.
-        if without_loop(self._store.get(control_key(name))) is None:
-            self._coordinator.records.delete(log_key(name), timeout=TIMEOUT_S)
-        self._coordinator.records.delete(about_key(name), timeout=TIMEOUT_S)
+    async def _write_cursor(self, name: str, cursor: Cursor) -> None:
+        del self._cursors[name]
+        if not await self._storage.write(name, cursor):
+            # A former leader has written it, or an operator has removed the entry together with its registration.
+            self._times = None
+            raise VersionConflictError(f"another process has changed the records of {name!r}", "they are read again")
+        self._cursors[name] = cursor
 
-    def _write_notes(self, lease: Lease) -> None:
-        by_name: dict[str, list[_Note]] = {}
+    async def _forget(self, name: str) -> None:
+        """A pause stays, in case the entry comes back. A request must not, because the cursor that has followed it is deleted."""
+        self._cursors.pop(name, None)
+        control = await self._storage.read(Control, name)
+        if control is not None and control.requested_ms:
+            await self._storage.change_control(name, _drop_request)
+        await self._storage.forget(name, keep_control=control is not None and control.paused)
+
+    async def _write_notes(self, lease: Lease) -> None:
+        unrecorded, listed = self._storage.shared.unrecorded, self._times
+        if listed is None:
+            return
         while self._notes:
-            note = self._notes.popleft()
-            by_name.setdefault(note.name, []).append(note)
-        for name in by_name.keys() & (self._times or {}).keys():
+            name, run = self._notes.popleft()
+            if name in listed:
+                unrecorded[name].append(replace(run, node_id=lease.node_id, token=lease.token))
+        for name in listed:
+            if unrecorded.get(name):
+                await self._storage.record_history(name)
 
-            def with_runs(runs: RunLog, notes: list[_Note] = by_name[name]) -> RunLog:
-                for note in notes:
-                    runs = runs.begin(note.due_ms, note.due_ms, note.began_ms, lease.node_id, lease.token)
-                    runs = runs.end(note.ended_ms, note.outcome, note.error)
-                return runs
 
-            self._change(name, with_runs)
-
-    def _change(self, name: str, change: Callable[[RunLog], RunLog]) -> bool:
-        """Returns whether anything has changed. Of two leaders at once, one gets VersionConflictError."""
-        record = without_loop(self._store.get(log_key(name)))
-        before = RunLog.read(name, record)
-        before = replace(before, followed_ms=before.followed_ms or 0)
-        if (after := change(before)) == before:
-            return False
-        self._coordinator.records.put(
-            log_key(name), after.encode(), expected_version=record.version if record else 0, timeout=TIMEOUT_S
-        )
-        return True
+def _drop_request(control: Control) -> None:
+    control.requested_ms = 0

@@ -26,7 +26,7 @@ from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._inside_django import django_settings
-from tenure.integrations._listing import Entry, Listing
+from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
 
 with extra("apscheduler"):
@@ -90,7 +90,9 @@ class _LeaderMixin(BaseScheduler):
         require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)
-        self._listing = Listing(coordinator, "apscheduler", leader_name, self._entries, usual=leader_name == NAME)
+        self._listing = SchedulerListing(
+            coordinator, "apscheduler", leader_name, self._entries, usual=leader_name == NAME
+        )
         # The names of the periodic jobs that this process has added or seen.
         self._periodic: set[str] = set()
         # There is a latch while the scheduler or its last jobs run. The lock is reentrant for ``shutdown`` in a signal handler.
@@ -144,14 +146,12 @@ class _LeaderMixin(BaseScheduler):
 
     def _note_run(self, event: Any) -> None:
         name, due, error = _listed(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
-        self._listing.note(
-            name, due, due, datetime.now(timezone.utc), "completed" if error is None else "failed", error
-        )
+        self._listing.note(name, due, datetime.now(timezone.utc), error)
 
     def _note_removal(self, event: Any) -> None:
         self._periodic.discard(_listed(event.jobstore, event.job_id))
 
-    def _entries(self, listed: list[str]) -> Iterator[Entry]:
+    def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for name in {*listed, *self._periodic.copy()}:
             job = self._look_up(name)
             if job is not None and not isinstance(job.trigger, DateTrigger):
@@ -159,7 +159,9 @@ class _LeaderMixin(BaseScheduler):
                 free = (
                     executor is not None and self.is_leader and executor._instances.get(job.id, 0) < job.max_instances
                 )
-                yield Entry(name, str(job.trigger), job.next_run_time, partial(self._run_now, job) if free else None)
+                yield SchedulerEntry(
+                    name, str(job.trigger), job.next_run_time, partial(self._run_now, job) if free else None
+                )
 
     def _look_up(self, name: str) -> Any:
         """One job at a time: a store that lists all deletes those whose function this release does not have."""

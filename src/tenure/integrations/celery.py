@@ -22,7 +22,7 @@ from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import checked, connect_as_configured
 from tenure.integrations._inside_django import django_settings
-from tenure.integrations._listing import Entry, Listing
+from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 
 with extra("celery"):
     from celery import beat
@@ -59,7 +59,7 @@ class Scheduler(beat.Scheduler):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._coordinator: Coordinator | None = None
         self._latch: LeaderLatch | None = None
-        self._listing: Listing | None = None
+        self._listing: SchedulerListing | None = None
         # Whether the entry that was reserved last is paused.
         self._left_out = False
         # The token under which the schedule was read.
@@ -122,7 +122,9 @@ class Scheduler(beat.Scheduler):
                 }
             )
         if self._listing is None:
-            self._listing = Listing(self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME)
+            self._listing = SchedulerListing(
+                self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME
+            )
         latch = LeaderLatch(
             self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S))
         )
@@ -241,17 +243,15 @@ class Scheduler(beat.Scheduler):
             raise
         finally:
             if self._listing is not None:
-                self._listing.note(
-                    entry.name, began, began, datetime.now(timezone.utc), "failed" if failure else "sent", failure
-                )
+                self._listing.note(entry.name, began, datetime.now(timezone.utc), failure, "sent")
 
-    def _entries(self, listed: list[str]) -> Iterator[Entry]:
+    def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for entry in list(self.schedule.values()):
             next_run = None
             # A schedule of the user's need not have an estimate.
             with suppress(Exception):
                 next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
-            yield Entry(
+            yield SchedulerEntry(
                 entry.name, repr(entry.schedule).strip("<>"), next_run, partial(self._send, entry, advance=False)
             )
 

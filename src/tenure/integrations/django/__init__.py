@@ -24,7 +24,6 @@ from tenure.core.runtime.extras import extra
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import ActionFailed, LeaseLost, Skipped
-from tenure.integrations._application import is_async
 from tenure.integrations._environment import Settings, check
 from tenure.integrations._threaded import ThreadedApplication
 from tenure.jobs.decorators import is_async
