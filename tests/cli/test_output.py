@@ -14,7 +14,8 @@ import pytest
 
 from tenure.cli import output
 from tenure.cli.main import report_error
-from tenure.cli.output import LINES_MAX, BackgroundWriter, background_stderr, duration, plain, printable, table
+from tenure.cli.output import LINES_MAX, BackgroundWriter, background_stderr, duration, printable, table
+from tenure.core.plain import plain
 from tests.cli.support_cli import fill
 
 pytestmark = pytest.mark.fast

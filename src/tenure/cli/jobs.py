@@ -1,4 +1,4 @@
-"""``jobs``: show all jobs and schedules, steer them, and answer their doubts."""
+"""``jobs``: show jobs and their problems, and give operators' commands."""
 
 from __future__ import annotations
 
@@ -6,55 +6,72 @@ import argparse
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any, get_args
 
 from tenure.cli.options import CLIENT, JSON, Action, Parser, open_coordinator
-from tenure.cli.output import background_stderr, duration, emit, emit_json, moment, plain, printable, table
+from tenure.cli.output import duration, emit, emit_json, moment, printable, table
+from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
+from tenure.core.plain import plain
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import health, status
+from tenure.jobs.health import Problem
+from tenure.jobs.records import State
+from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun
+from tenure.jobs.storage import JobStorage
 
-if TYPE_CHECKING:
-    from tenure.core.jobs.registry import JobState
-    from tenure.core.jobs.runs import Doubt, RunState
-    from tenure.core.jobs.schedules import ScheduledRun
-    from tenure.core.jobs.verbs import Jobs
+EXIT_PROBLEMS = 1
+# Tables that were not asked for are cut off after this many rows.
+ROWS_MAX = 20
+STATES = get_args(State)
 
-EXIT_PERSON_NEEDED = 1
-STATES = ("ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled")
-# Answers about one run never come from the environment, so these are no ``Option``.
+
+def _flag(name: str, help: str) -> tuple[str, dict[str, Any]]:
+    return name, {"action": "store_true", "help": help}
+
+
+# These must never come from the environment, so they are not instances of ``Option``.
 ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "JOB": ("job", {"metavar": "JOB", "help": "the name of the job or schedule"}),
-    "[JOB]": ("job", {"metavar": "JOB", "nargs": "?", "help": "list the runs of this job"}),
+    "[JOB]": ("job", {"metavar": "JOB", "nargs": "?", "help": "list the runs and problems of this job"}),
     "ID": ("id", {"metavar": "ID", "help": "the id of the run"}),
     "[ID]": ("id", {"metavar": "ID", "nargs": "?", "help": "show this run"}),
     "ID...": ("ids", {"metavar": "ID", "nargs": "+", "help": "the ids of the runs"}),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
-    "--failed": ("--failed", {"action": "store_true", "help": "all failed runs of the job, instead of ids"}),
+    "--failed": _flag("--failed", "retry all failed runs of the job, instead of passing ids"),
+    "--clear-suspect": _flag(
+        "--clear-suspect",
+        "confirm that the writes which the store may have lost hide no call of these runs, so their steps may call again",
+    ),
     "--state": (
         "--state",
         {"choices": STATES, "metavar": "STATE", "help": f"list the runs in this state: {', '.join(STATES)}"},
     ),
-    "--done": ("--done", {"action": "store_true", "help": "the call has happened"}),
-    "--result": ("--result", {"metavar": "JSON", "help": "with --done: what the step returns"}),
-    "--not-done": (
-        "--not-done",
-        {"action": "store_true", "help": "it has not, so the step calls again; end its sender first"},
-    ),
-    "--new-key": ("--new-key", {"action": "store_true", "help": "with --not-done: call with another idempotency key"}),
-    "--token": ("--token", {"type": int, "metavar": "N", "help": "answer only for the call with this token"}),
+    "--done": _flag("--done", "the call took effect"),
+    "--result": ("--result", {"metavar": "JSON", "help": "with --done: the value that the step returns"}),
+    "--not-done": _flag("--not-done", "the call did not take effect, so the step calls again"),
+    "--new-key": _flag("--new-key", "with --not-done: call with a new idempotency key"),
+    "--token": ("--token", {"type": int, "metavar": "N", "help": "resolve only the call with this token"}),
     "--version": ("--version", {"type": int, "metavar": "N", "help": "hand the run to this version of the job"}),
     "--below": (
         "--below",
-        {"type": int, "metavar": "N", "help": "pause only the processes with a lower version of the job"},
+        {"type": int, "metavar": "N", "help": "pause only the workers with a lower version of the job"},
     ),
+    "--since": (
+        "--since",
+        {"metavar": "TIME", "help": "when the backup was taken, such as 2026-01-01T02:00:00Z (default: unknown)"},
+    ),
+    "--copy": _flag("--copy", "the original is still in use, so open runs wait here until you retry or cancel them"),
 }
 
+Work = Callable[[Coordinator, argparse.Namespace], int]
 
-def _action(
-    usage: str, summary: str, description: str, example: str, work: Callable[[Jobs, argparse.Namespace], int]
-) -> Action:
+
+def _action(usage: str, summary: str, description: str, example: str, work: Work) -> Action:
     def declare(parser: Parser) -> None:
         words = [word for word in usage.split() if not word.startswith("--")]
-        parser.usage = f"{parser.prog} {' '.join(words)} --connect HOST:PORT [OPTIONS]"
+        parser.usage = " ".join([parser.prog, *words, "--connect HOST:PORT [OPTIONS]"])
         for word in usage.split():
             name, settings = ARGUMENTS[word]
             parser.add_argument(name, **settings)
@@ -62,37 +79,54 @@ def _action(
 
     def execute(args: argparse.Namespace) -> int:
         with open_coordinator(args) as coordinator:
-            return work(coordinator.jobs, args)
+            return work(coordinator, args)
 
     return Action(
         summary, description, f"example:\n  {{prog}} jobs {example} --connect 127.0.0.1:7101", declare, execute
     )
 
 
-def _runs_table(runs: Sequence[RunState]) -> str:
-    rows = [(run.job, run.id, run.state, run.version, run.tries, run.after, run.error) for run in runs]
-    return table(("job", "run", "state", "version", "tries", "after", "error"), rows)
+# Tables.
+
+
+def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
+    rows = [
+        (
+            run.job,
+            run.id,
+            run.state + " (suspect)" * bool(run.suspect_since),
+            run.version,
+            run.attempts,
+            run.after,
+            run.error,
+        )
+        for run in runs[:limit]
+    ]
+    more = f"... and {len(runs) - len(rows)} more. 'tenure jobs list JOB' lists them all.\n" * (len(rows) < len(runs))
+    return table(("job", "run", "state", "version", "attempts", "after", "error"), rows) + more
 
 
 def _calls_table(calls: Sequence[Doubt]) -> str:
     rows = [(call.job, call.id, call.step, call.key, call.token, call.node_id, moment(call.sent)) for call in calls]
-    return table(("job", "run", "step", "key", "token", "sender", "sent"), rows)
+    return table(("job", "run", "step", "key", "token", "worker", "sent"), rows)
+
+
+def _problems_table(problems: Sequence[Problem]) -> str:
+    rows = [(each.job, each.kind, moment(each.since), each.message) for each in problems]
+    return table(("job", "problem", "since", "details"), rows)
+
+
+def _jobs_table(jobs: Sequence[JobState]) -> str:
+    head = ("job", "kind", "schedule", "next", "last", "workers", "open", "after", "error")
+    return table(head, [_job_row(job) for job in jobs])
 
 
 def _job_row(job: JobState) -> tuple[object, ...]:
     last = f"{moment(job.runs[0].due)} {job.runs[0].outcome}" if job.runs else None
     counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
     after = next((run.after for run in job.open if run.after is not None), None)
-    return (
-        job.name,
-        job.kind,
-        job.times,
-        "paused" if job.paused else moment(job.next_run),
-        last,
-        counts,
-        after,
-        job.error,
-    )
+    next_run = "paused" if job.paused else moment(job.next_run)
+    return job.name, job.kind, job.times, next_run, last, len(job.workers) or None, counts, after, job.error
 
 
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
@@ -100,118 +134,188 @@ def _history_row(run: ScheduledRun) -> tuple[object, ...]:
     return moment(run.due), moment(run.began), took, run.outcome, run.node_id, run.token
 
 
-def _states(jobs: Jobs) -> list[JobState]:
-    found = []
-    for name in jobs.names():
-        try:
-            found.append(jobs.state(name))
-        except UsageError as error:
-            background_stderr.write(f"tenure: {printable(name)} is left out: {error.detail}\n")
-    return found
-
-
-def _list(jobs: Jobs, args: argparse.Namespace) -> int:
-    everything = args.job is None and args.state is None
-    states = _states(jobs) if args.job is None else [jobs.state(args.job)]
-    if args.job is not None and states[0].kind != "job":
-        return _show_job(jobs, args)
-    runs = (
-        [run for job in states for run in job.open]
-        if args.state is None
-        else list(jobs.runs(args.job, state=args.state))
-    )
-    stuck = [run for job in states for run in job.stuck if args.state in (None, run.state)]
-    twice = jobs.twice(args.job) if args.state is None else []
-    if args.json:
-        emit_json({"jobs": plain(states), "runs": plain(stuck if everything else runs), "twice": plain(twice)})
-    elif everything:
-        emit(
-            table(("job", "kind", "times", "next", "last", "open", "after", "error"), [_job_row(job) for job in states])
-        )
-        emit(f"\nThese runs need you:\n\n{_runs_table(stuck)}" if stuck else "")
-    else:
-        emit(_runs_table(runs))
-    if twice and not args.json:
-        emit(f"\nThese calls may have happened twice:\n\n{_calls_table(twice)}")
-    return EXIT_PERSON_NEEDED if stuck or twice else 0
-
-
-def _show_job(jobs: Jobs, args: argparse.Namespace) -> int:
-    job = jobs.state(args.job)
-    if args.json:
-        emit_json(plain(job))
-        return 0
+def _describe_job(job: JobState) -> str:
     paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "not paused"
-    emit(f"{printable(job.name)} is {paused}{', and a run is requested' if job.requested else ''}\n")
-    emit(f"times: {printable(job.times)}; next run: {moment(job.next_run)}\n" if job.times else "")
-    emit(f"last error: {printable(job.error)}\n" if job.error else "")
-    rows = [_history_row(run) for run in job.runs]
-    emit("\n" + table(("for", "began", "took", "outcome", "process", "token"), rows) if rows else "")
-    emit("\n" + _runs_table(job.open) if job.open else "")
+    lines = [f"{job.name} is {paused}{', and a run is requested' if job.requested else ''}"]
+    if job.times:
+        lines.append(f"schedule: {job.times}; next run: {moment(job.next_run)}")
+    if job.workers:
+        lines.append(f"workers: {', '.join(job.workers)}")
+    if job.error:
+        lines.append(f"last error: {job.error}")
+    parts = ["".join(printable(line) + "\n" for line in lines)]
+    if job.runs:
+        parts.append(table(("for", "began", "took", "outcome", "worker", "token"), [*map(_history_row, job.runs)]))
+    if job.skipped:
+        rows = [(moment(each.first), moment(each.last), each.reason) for each in job.skipped[-ROWS_MAX:]]
+        parts.append(table(("skipped from", "to", "reason"), rows))
+    if job.open:
+        parts.append(_runs_table(job.open, ROWS_MAX))
+    return "\n".join(parts)
+
+
+# Commands that only read.
+
+
+def _read(coordinator: Coordinator, name: str | None) -> tuple[list[JobState], list[Problem], list[Doubt]]:
+    """The state, the problems and the possible duplicates of one job or of all, from the same reading."""
+    storage = JobStorage(coordinator)
+    now = storage.now()
+    found = without_loop(status.read_status(storage, name))
+    if name is not None and not found:
+        raise UsageError(f"no job is registered as {name!r}", "'tenure jobs list' shows the names")
+    duplicates = [status.duplicate_call(each) for job in found for each in job.duplicates]
+    return [status.job_state(job) for job in found], health.problems(found, now), duplicates
+
+
+def _list(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    jobs, problems, duplicates = _read(coordinator, args.job)
+    overview = args.job is None and args.state is None
+    states = ("failed", "in_doubt") if overview else STATES if args.state is None else (args.state,)
+    if args.state in ("done", "cancelled"):
+        runs = list(coordinator.jobs.runs(args.job, state=args.state))
+    else:
+        runs = [run for job in jobs for run in job.open if run.state in states]
+    if args.json:
+        emit_json(plain({"jobs": jobs, "problems": problems, "runs": runs, "duplicates": duplicates}))
+    else:
+        if overview:
+            emit(_jobs_table(jobs))
+        elif args.state is None and jobs[0].kind != "job":
+            emit(_describe_job(jobs[0]))
+        else:
+            emit(_runs_table(runs))
+        _section("Problems", problems and _problems_table(problems))
+        _section("Runs that have failed or are in doubt", overview and runs and _runs_table(runs, ROWS_MAX))
+        _section("Calls that may have happened twice", duplicates and _calls_table(duplicates))
+    return EXIT_PROBLEMS if problems else 0
+
+
+def _section(title: str, text: object) -> None:
+    if text:
+        emit(f"\n{title}:\n\n{text}")
+
+
+def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    (job,), problems, _ = _read(coordinator, args.job)
+    if args.json:
+        emit_json({**plain(job), "problems": plain(problems)})
+    else:
+        emit(_describe_job(job))
+        _section("Problems", problems and _problems_table(problems))
     return 0
 
 
-def _show(jobs: Jobs, args: argparse.Namespace) -> int:
+def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.id is None:
-        return _show_job(jobs, args)
-    run = jobs.run(args.job, args.id)
+        return _show_job(coordinator, args)
+    run = coordinator.jobs.run(args.job, args.id)
     if args.json:
         emit_json(plain(run))
         return 0
     emit(_runs_table([run]))
+    if run.suspect_since is not None:
+        emit(f"\nThe store may have lost writes about this run since {moment(run.suspect_since)}. ")
+        emit("If you have checked that it made no call since then, use 'tenure jobs retry --clear-suspect'.\n")
     if run.doubt is not None:
-        emit(f"\n{_calls_table([run.doubt])}\nAsk the service whether this call has happened. ")
-        emit(
-            f"Before you answer --not-done, end the process {printable(run.doubt.node_id)}: if it is only frozen, it may still call.\n"
-        )
+        emit(f"\nThe outcome of this call is unknown:\n\n{_calls_table([run.doubt])}\n")
+        emit("Ask the service whether it took effect, and record the answer with 'tenure jobs resolve'.\n")
+        if run.doubt.node_id:
+            emit(f"Before you pass --not-done, stop the worker {printable(run.doubt.node_id)}, ")
+            emit("because it may only be frozen and still make the call.\n")
     return 0
 
 
-def _resolve(jobs: Jobs, args: argparse.Namespace) -> int:
+# Commands that change something.
+
+
+def _resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.done == args.not_done:
-        raise UsageError("the answer is missing, or there are two", "give either --done or --not-done")
+        raise UsageError("resolve needs exactly one answer", "pass either --done or --not-done")
     try:
         result = None if args.result is None else json.loads(args.result)
     except ValueError:
         raise UsageError(
-            f"--result {args.result!r} is not JSON", "a text needs quotes: --result '\"ch_123\"'"
+            f"--result {args.result!r} is not JSON", "a string needs quotes: --result '\"ch_123\"'"
         ) from None
-    # All are looked at first, so that a wrong id changes nothing.
-    doubts = [jobs.run(args.job, id).doubt or id for id in args.ids]
-    if wrong := [id for id in doubts if isinstance(id, str)]:
-        raise UsageError(f"run {wrong[0]!r} is not in doubt", "nothing was changed")
-    calls = [call for call in doubts if not isinstance(call, str)]
+    jobs, calls = coordinator.jobs, []
+    # All runs are read first, so that a wrong id changes nothing.
+    for id in args.ids:
+        if (call := jobs.run(args.job, id).doubt) is None:
+            raise UsageError(f"run {id!r} is not in doubt", "nothing was changed")
+        calls.append(call)
     for call in calls:
-        jobs.resolve(
-            args.job, call.id, done=args.done, result=result, new_key=args.new_key, token=args.token or call.token
-        )
+        token = call.token if args.token is None else args.token
+        jobs.resolve(args.job, call.id, done=args.done, result=result, new_key=args.new_key, token=token)
         if not args.json:
-            again = f"calls again. Make sure that its sender {call.node_id} has ended"
-            emit(printable(f"{call.id}: step {call.step} {'is done' if args.done else again}") + "\n")
+            stop = f". Make sure that the worker {call.node_id} has stopped" if call.node_id else ""
+            emit(
+                printable(f"{call.id}: step {call.step} {'is done' if args.done else 'will call again' + stop}") + "\n"
+            )
     if args.json:
         emit_json({"resolved": plain(calls)})
     return 0
 
 
-def _retry(jobs: Jobs, args: argparse.Namespace) -> int:
+def _retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if bool(args.ids) == args.failed:
-        raise UsageError("it is not clear which runs to retry", "give either their ids or --failed")
-    # All are looked at first, so that a wrong id changes nothing.
+        raise UsageError("it is not clear which runs to retry", "pass either their ids or --failed")
+    jobs = coordinator.jobs
+    # All runs are read first, so that a wrong id changes nothing.
     runs = [jobs.run(args.job, id) for id in args.ids] or [
         run for run in jobs.state(args.job).open if run.state == "failed"
     ]
     for run in runs:
-        jobs.retry(args.job, run.id, version=args.version)
-        emit("" if args.json else printable(f"{run.id} goes on") + "\n")
+        jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
+        emit("" if args.json else printable(f"{run.id} will be retried") + "\n")
     if args.json:
         emit_json({"retried": [run.id for run in runs]})
     return 0
 
 
-def _then_show(verb: Callable[[Jobs, argparse.Namespace], None]) -> Callable[[Jobs, argparse.Namespace], int]:
-    def work(jobs: Jobs, args: argparse.Namespace) -> int:
-        verb(jobs, args)
-        return _show(jobs, args) if "id" in args else _show_job(jobs, args)
+def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    _read(coordinator, args.job)
+    count = coordinator.jobs.dismiss_duplicates(args.job)
+    return _report(args, {"dismissed": count}, f"dismissed {count} possible duplicate{'s' * (count != 1)}")
+
+
+def _forget(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    coordinator.jobs.forget(args.job)
+    return _report(args, {"forgotten": args.job}, f"{args.job} was removed from the list of jobs")
+
+
+def _declare_restore(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    since = None if args.since is None else _aware_time(args.since)
+    coordinator.jobs.declare_restore(since=since, copy=args.copy)
+    effect = "wait until you retry or cancel them" if args.copy else "are treated as suspect"
+    text = f"the {'copy' if args.copy else 'restore'} is recorded: runs that are open or due by now {effect}"
+    return _report(args, {"since": plain(since), "copy": args.copy}, text)
+
+
+def _aware_time(text: str) -> datetime:
+    hint = "for example, 2026-01-01T02:00:00Z or 2026-01-01T03:00:00+01:00"
+    try:
+        # Python 3.10 does not accept the suffix Z.
+        found = datetime.fromisoformat(text.replace("Z", "+00:00"))
+    except ValueError:
+        raise UsageError(f"--since must be a time in ISO 8601 format, got {text!r}", hint) from None
+    if found.tzinfo is None:
+        raise UsageError(f"--since must include a time zone, got {text!r}", hint)
+    return found
+
+
+def _report(args: argparse.Namespace, value: dict[str, Any], text: str) -> int:
+    if args.json:
+        emit_json(value)
+    else:
+        emit(printable(text) + "\n")
+    return 0
+
+
+def _then_show(command: Callable[[Coordinator, argparse.Namespace], None]) -> Work:
+    def work(coordinator: Coordinator, args: argparse.Namespace) -> int:
+        command(coordinator, args)
+        return _show(coordinator, args) if "id" in args else _show_job(coordinator, args)
 
     return work
 
@@ -219,59 +323,90 @@ def _then_show(verb: Callable[[Jobs, argparse.Namespace], None]) -> Callable[[Jo
 ACTIONS = {
     "list": _action(
         "[JOB] --state",
-        "list all jobs and schedules, or runs",
-        "List all jobs and schedules. With JOB or --state, list runs. The exit status is 1 if something that is listed needs a person.",
+        "list jobs or runs, and their problems",
+        "List all jobs and schedules with their problems. With JOB or --state, list runs instead of jobs. The exit status is 1 if "
+        "any job has a problem, or with JOB if that job has one. The dashboard and the metrics report the same problems.",
         "list billing --state in_doubt",
         _list,
     ),
     "show": _action(
         "JOB [ID]",
-        "show what ran when, or one run",
-        "Show a job's times and its newest 20 runs. With ID, show that run, and the step, key and sender of its doubt.",
+        "show one job, or one run",
+        "Show a job's schedule, its workers, its 20 most recent scheduled runs and the times that were skipped. With ID, show that "
+        "run, and the call whose outcome is unknown if there is one.",
         "show billing",
         _show,
     ),
     "resolve": _action(
         "JOB ID... --done --result --not-done --new-key --token",
-        "answer a doubt",
-        "Say whether the call has happened that a run is in doubt about. Before --not-done, end the sender that 'show' names.",
+        "record whether an in-doubt step took effect",
+        "Record whether an in-doubt step took effect. The run then continues. This also works for a failed run whose last call has "
+        "an unknown outcome. Before you pass --not-done, stop the worker that 'show' names, because it may only be frozen.",
         "resolve billing 2026-01-01T02:00:00Z:17 --done",
         _resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --version",
-        "let failed runs go on",
-        "Let runs go on now, with all their tries. Steps that are done stay done.",
+        "JOB [ID...] --failed --version --clear-suspect",
+        "retry runs now",
+        "Retry runs now, and reset their count of attempts. Steps that are done are not repeated. A run is suspect if the store may "
+        "have lost writes about it, as after a restore. Pass --clear-suspect only after you have checked with the services that it "
+        "calls, because otherwise a call can happen twice.",
         "retry billing 2026-01-01T02:00:00Z:17",
         _retry,
     ),
     "cancel": _action(
         "JOB ID",
-        "end a run for good",
-        "End an open run for good. If it is running, it stops before one of its next steps or items.",
+        "cancel a run permanently",
+        "Cancel an open run permanently. If it is running, it begins no further step or item.",
         "cancel billing 2026-01-01T02:00:00Z",
-        _then_show(lambda jobs, args: jobs.cancel(args.job, args.id)),
+        _then_show(lambda coordinator, args: coordinator.jobs.cancel(args.job, args.id)),
     ),
     "pause": _action(
         "JOB --below",
-        "let no further run begin",
-        "Pause a job or a schedule in all processes. A loop stops after its present item. Times that pass meanwhile are left out.",
+        "stop starting runs",
+        "Pause a job or a schedule in all workers. A loop stops after its current item, and submitted runs wait. Scheduled times "
+        "that fall into the pause are skipped.",
         "pause billing",
-        _then_show(lambda jobs, args: jobs.pause(args.job, below=args.below)),
+        _then_show(lambda coordinator, args: coordinator.jobs.pause(args.job, below=args.below)),
     ),
     "resume": _action(
         "JOB",
         "end a pause",
-        "End the pause of a job or a schedule. The next scheduled run is for the first time after now.",
+        "End the pause of a job or a schedule. Scheduled times that fell into the pause stay skipped.",
         "resume billing",
-        _then_show(lambda jobs, args: jobs.resume(args.job)),
+        _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
     "run": _action(
         "JOB",
-        "run it once, soon",
-        "Ask for one more run, even during a pause. It begins within five seconds, and repeats all effects with new idempotency keys. "
-        "To finish a run that has failed, use 'retry'.",
+        "run a scheduled job now",
+        "Request an extra run of a scheduled job, even during a pause. It repeats all effects with new idempotency keys. "
+        "To finish a run that has failed, use 'retry' instead.",
         "run billing",
-        _then_show(lambda jobs, args: jobs.run_now(args.job)),
+        _then_show(lambda coordinator, args: coordinator.jobs.run_now(args.job)),
+    ),
+    "dismiss": _action(
+        "JOB",
+        "clear the list of possible duplicates",
+        "Clear a job's list of calls that may have happened twice, after you have dealt with them. 'list' shows these calls, and "
+        "reports a problem until they are dismissed or the job's retention has passed.",
+        "dismiss billing",
+        _dismiss,
+    ),
+    "forget": _action(
+        "JOB",
+        "remove a retired job from the list",
+        "Remove a retired job from the list, so that it is no longer reported as having no worker. This deletes its history, its "
+        "pause and the position of its schedule. The job must have no workers and no open runs.",
+        "forget old-report",
+        _forget,
+    ),
+    "declare-restore": _action(
+        "--since --copy",
+        "report that the data was restored or copied",
+        "Tell tenure that its data was restored from a backup or copied from another system, in case it cannot notice that itself. "
+        "Run this before any worker starts. Runs that are open or due by now are then treated as suspect, so a step that may "
+        "already have made its call is repeated only if that is safe.",
+        "declare-restore --since 2026-01-01T02:00:00Z",
+        _declare_restore,
     ),
 }

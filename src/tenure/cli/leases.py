@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from tenure.cli.options import CLIENT, JSON, Option, Parser, count, open_coordinator
-from tenure.cli.output import duration, emit, emit_json, moment, plain, printable, table
+from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.errors import UsageError
+from tenure.core.plain import plain
 
 if TYPE_CHECKING:
     from tenure.core.coordinator import Coordinator

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import logging
-import math
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 if TYPE_CHECKING:
@@ -114,23 +112,6 @@ def emit(text: str) -> None:
 def emit_json(value: Any) -> None:
     """Write one JSON object and a newline to stdout."""
     emit(json.dumps(value, ensure_ascii=False, default=str) + "\n")
-
-
-def plain(value: Any) -> Any:
-    """Convert the client's values for JSON: dataclasses to objects, bytes to hex, times to ISO 8601, NaN and infinity to None."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    if isinstance(value, (bytes, bytearray)):
-        return bytes(value).hex()
-    if hasattr(value, "isoformat"):
-        return value.isoformat()
-    if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return [plain(item) for item in value]
-    return value
 
 
 class _Text(logging.Formatter):

@@ -64,7 +64,8 @@ class RunState:
         attempts: how many attempts have begun since its last progress.
         after: the last item that its loop has recorded as passed.
         error: why its last attempt ended.
-        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``.
+        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``. A failed run has one too if the
+            outcome of its last call is unknown.
         created: when it was submitted. None once it has finished.
         suspect_since: the store may have lost writes about this run from this time on.
     """
@@ -299,16 +300,22 @@ def run_state(run: RunRecord) -> RunState:
         run.current.attempts,
         run.after,
         run.error,
-        open_call(run) if run.state == "in_doubt" else None,
+        open_call(run) if run.state in ("in_doubt", "failed") else None,
         None if run.finished else moment(run.created),
         None if run.finished or run.suspect_since is None else moment(run.suspect_since),
     )
 
 
+async def read_record(storage: JobStorage, job: str, id: str) -> RunRecord | None:
+    """The record of one run. It is shown as ready if its worker has died."""
+    run = await storage.peek(job, slot(id))
+    return run and (await without_dead_owners(storage, [run]))[0]
+
+
 async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:
     """A run that is open, or that has finished and is still remembered."""
-    if (run := await storage.peek(job, slot(id))) is not None:
-        return run_state((await without_dead_owners(storage, [run]))[0])
+    if (run := await read_record(storage, job, id)) is not None:
+        return run_state(run)
     archived = await storage.archived(job, id)
     return archived and RunState(job, id, "cancelled" if archived[1] else "done", 0, 0, None, None, None)
 

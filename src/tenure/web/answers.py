@@ -1,4 +1,4 @@
-"""What the page and Prometheus get to see of jobs."""
+"""The JSON and the gauges that describe jobs. Their size does not depend on the number of open runs."""
 
 from __future__ import annotations
 
@@ -6,117 +6,143 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from tenure.cli.output import plain
-from tenure.web.jobs import FAILURES, TROUBLES, Job
+from tenure.core.plain import plain
+from tenure.jobs.health import PROBLEM_KINDS, Finding
+from tenure.web import words
+from tenure.web.jobs import OPEN_STATES, Job, Run, from_record
 
 ROWS_MAX: Final = 100
-TROUBLES_MAX: Final = 20
-# Fewer runs give no ratio.
-RATIO_RUNS: Final = 10
-OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready")
-_OF_A_JOB: Final = (
-    "name",
-    "kind",
-    "times",
-    "written",
-    "version",
-    "paused",
-    "below",
-    "requested",
-    "next_run",
-    "usual",
-    "usual_items",
-)
+PROBLEMS_MAX: Final = 20
 _FILTERS: Final[dict[str, Callable[[Job], object]]] = {
     "all": lambda job: True,
-    "trouble": lambda job: job.troubles,
+    "problems": lambda job: job.findings,
     "running": lambda job: job.running,
-    "paused": lambda job: job.paused,
+    "paused": lambda job: job.status.control.paused,
 }
 
 Samples = Iterable[tuple[str, float | None]]
 GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
-    "job_trouble": (
-        "Runs that need a person, by what is wrong.",
+    "job_problems": (
+        "How many runs or calls have this kind of problem. 0 if the job does not have it.",
         lambda job: [
-            (f',kind="{kind}"', sum(each.count for each in job.troubles if each.kind == kind)) for kind in TROUBLES
+            (f',kind="{kind}"', sum(each.affected for each in job.findings if each.kind == kind))
+            for kind in PROBLEM_KINDS
         ],
     ),
-    "job_recent_failures_ratio": (
-        "The part of the newest runs that failed.",
-        lambda job: (
-            [("", sum(run.state in FAILURES for run in job.outcomes) / len(job.recent))]
-            if len(job.recent) >= RATIO_RUNS
-            else []
-        ),
-    ),
     "job_runs": (
-        "Open runs of a job.",
-        lambda job: [(f',state="{state}"', job.counts[state]) for state in OPEN_STATES if job.kind == "job"],
+        "Open runs by state.",
+        lambda job: [
+            (f',state="{state}"', job.counts[state]) for state in OPEN_STATES if job.status.about.kind == "job"
+        ],
     ),
-    "job_paused": ("1 if it is paused.", lambda job: [("", job.paused)]),
+    "job_workers": (
+        "Live workers that serve the job.",
+        lambda job: [("", len(job.status.workers))] if job.status.about.owner is None else [],
+    ),
+    "job_paused": ("1 if the job is paused.", lambda job: [("", job.status.control.paused)]),
     "job_running_seconds": (
-        "Age of the longest present try.",
-        lambda job: [("", job.running[0].running_for if job.running else 0)],
+        "Age of the oldest attempt that is running.",
+        lambda job: [("", job.running.running_for if job.running else 0)],
     ),
     "job_oldest_run_timestamp_seconds": (
-        "When the oldest open run came.",
-        lambda job: [("", run.created) for run in job.open[:1]],
+        "When the oldest open run was created.",
+        lambda job: [("", run.created) for run in job.status.open[:1]],
     ),
     "job_last_success_timestamp_seconds": (
-        "When a run last went well.",
+        "When a run last succeeded.",
         lambda job: [
             ("", max((run.ended or 0 for run in job.outcomes if run.state in ("done", "sent")), default=None))
         ],
     ),
     "job_last_duration_seconds": (
-        "How long the last good run took.",
-        lambda job: [("", next((run.took for run in job.recent if run.state == "done"), None))],
+        "How long the last successful run took.",
+        lambda job: [("", run.took) for run in job.done[:1]],
     ),
 }
 
 
 def _row(job: Job) -> dict[str, Any]:
-    recent = [
-        {"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id}
-        for run in job.outcomes
-    ]
-    more = {"status": job.status, "counts": job.counts, "running": job.running[:1], "recent": recent}
-    return {**{name: getattr(job, name) for name in _OF_A_JOB}, **more}
+    status, about = job.status, job.status.about
+    return {
+        "name": job.name,
+        "kind": about.kind,
+        "times": words.times(about),
+        "written": about.times,
+        "version": about.version,
+        "status": job.label,
+        "paused": status.control.paused,
+        "below": status.control.below,
+        "requested": status.requested,
+        "next_run": None if status.next_ms is None else status.next_ms / 1000,
+        "usual": job.usual,
+        "usual_items": job.done[0].items if job.done else None,
+        "counts": job.counts,
+        "suspect": job.suspect,
+        "running": job.running,
+        "recent": [
+            {"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id}
+            for run in job.outcomes
+        ],
+    }
 
 
-def overview(jobs: Sequence[Job], search: str, show: str) -> Any:
-    """The first jobs whose names contain every word of ``search``, and what needs a person in any job."""
-    words, wanted = search.lower().split(), _FILTERS.get(show, _FILTERS["all"])
-    found = [job for job in jobs if wanted(job) and all(word in job.name.lower() for word in words)]
-    troubles = [(job, trouble) for job in jobs for trouble in job.troubles]
+def _problem(finding: Finding, now: float) -> dict[str, Any]:
+    return {**finding._asdict(), "run": finding.run and from_record(finding.run, now)}
+
+
+def overview(jobs: Sequence[Job], now: float, search: str, show: str) -> Any:
+    """The first jobs whose names contain every word of ``search``, and the most urgent problems of all jobs."""
+    terms, wanted = search.lower().split(), _FILTERS.get(show, _FILTERS["all"])
+    found = [job for job in jobs if wanted(job) and all(term in job.name.lower() for term in terms)]
+    problems = sorted(
+        ((job, finding) for job in jobs for finding in job.findings),
+        key=lambda each: (PROBLEM_KINDS.index(each[1].kind), each[0].name),
+    )
     return plain(
         {
             "counts": {name: sum(bool(matches(job)) for job in jobs) for name, matches in _FILTERS.items()},
-            "statuses": Counter(job.status for job in jobs),
+            "statuses": Counter(job.label for job in jobs),
             "found": len(found),
             "jobs": [_row(job) for job in found[:ROWS_MAX]],
-            "troubles": [{"job": _row(job), **plain(trouble)} for job, trouble in troubles[:TROUBLES_MAX]],
+            "problems": [{"job": _row(job), **_problem(finding, now)} for job, finding in problems[:PROBLEMS_MAX]],
+            "problems_found": len(problems),
         }
     )
 
 
-def details(job: Job, id: str | None) -> Any:
-    """One job with its recent runs and its most urgent open ones. The run ``id`` is among them if it is known."""
-    order = {state: place for place, state in enumerate(OPEN_STATES)}
-    urgent = sorted(job.open, key=lambda run: order.get(run.state, len(order)))[:ROWS_MAX]
-    urgent += [run for run in job.open if run.id == id and run not in urgent]
-    return plain({**_row(job), "troubles": job.troubles, "open": urgent, "history": job.recent})
+def details(job: Job, now: float, run: Run | None) -> Any:
+    """One job with its recent runs and its most urgent open ones. ``run`` is the one that the viewer has opened."""
+    status = job.status
+    workers = [{"node_id": each.node_id, "version": each.jobs.get(job.name)} for each in status.workers]
+    skipped = [
+        {"first": each.first_ms / 1000, "last": each.last_ms / 1000, "reason": each.reason}
+        for each in reversed(status.cursor.skipped)
+    ]
+    return plain(
+        {
+            **_row(job),
+            "problems": [_problem(finding, now) for finding in job.findings],
+            "open": job.urgent,
+            "history": job.recent,
+            "run": run,
+            # The entries of other schedulers are not served by workers.
+            "workers": workers[:ROWS_MAX] if status.about.owner is None else None,
+            "workers_found": len(workers),
+            "skipped": skipped,
+            "streak": status.history.failures,
+            "duplicates": status.duplicates[-ROWS_MAX:],
+        }
+    )
 
 
 def gauges(jobs: Sequence[Job] | None) -> str:
-    """In Prometheus' text format. ``jobs`` is None if they could not be read."""
+    """In Prometheus's text format. ``jobs`` is None if they could not be read."""
     lines = ["# HELP tenure_jobs_readable 1 if the records of jobs could be read.", "# TYPE tenure_jobs_readable gauge"]
     lines.append(f"tenure_jobs_readable {int(jobs is not None)}")
     for gauge, (meaning, samples) in GAUGES.items():
         lines += [f"# HELP tenure_{gauge} {meaning}", f"# TYPE tenure_{gauge} gauge"]
         for job in jobs or ():
-            # Other schedulers allow any text as a name.
+            # Other schedulers allow any string as a name.
             name = job.name.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
             lines += [
                 f'tenure_{gauge}{{name="{name}"{more}}} {value:.15g}'

@@ -11,16 +11,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from importlib.resources import files
 from typing import Any, Final, Literal, TypeAlias
 
-from tenure.cli.output import plain
 from tenure.core import arguments
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.core.plain import plain
 from tenure.core.runtime.extras import extra
+from tenure.jobs.codec import Unreadable
+from tenure.jobs.records import error_text
+from tenure.jobs.status import read_record
+from tenure.jobs.storage import name_slot
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web.answers import details, gauges, overview
 from tenure.web.holders import backend_gauges
+from tenure.web.jobs import from_record
 from tenure.web.snapshots import Snapshots
-from tenure.web.words import without_passwords
 
 with extra("web"):
     from starlette.applications import Starlette
@@ -181,7 +185,7 @@ class _Application:
 
     async def _jobs(self, request: Request) -> Response:
         now, jobs = await self._snapshots.jobs.get()
-        found = overview(jobs, request.query_params.get("search", ""), request.query_params.get("show", "all"))
+        found = overview(jobs, now, request.query_params.get("search", ""), request.query_params.get("show", "all"))
         return _json({"at": now, "age": self._snapshots.jobs.age_s(), **found})
 
     async def _job(self, request: Request) -> Response:
@@ -189,7 +193,13 @@ class _Application:
         name = request.query_params.get("name", "")
         if (job := next((each for each in jobs if each.name == name), None)) is None:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
-        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, request.query_params.get("run"))})
+        storage, run = self._snapshots.storage, None
+        if id := request.query_params.get("run"):
+            # The job's problems already report a run that cannot be read.
+            with contextlib.suppress(Unreadable):
+                record = await read_record(storage, name_slot(name), id)
+                run = record and from_record(record, storage.now())
+        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run)})
 
     async def _metrics(self, request: Request) -> Response:
         try:
@@ -340,4 +350,4 @@ def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:
 async def _failed(request: Request, error: Exception) -> Response:
     assert isinstance(error, CoordinationError)
     status = 503 if isinstance(error, Unavailable) else 504 if isinstance(error, Indeterminate) else 400
-    return _json({"error": without_passwords(error.detail), "hint": error.hint, "applied": error.applied}, status)
+    return _json({"error": error_text(error.detail), "hint": error.hint, "applied": error.applied}, status)

@@ -8,9 +8,11 @@ from typing import Final, Generic, TypeVar
 
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.values import ClusterStatus, LeaseInfo
+from tenure.jobs.status import read_status
+from tenure.jobs.storage import JobStorage
+from tenure.web.answers import ROWS_MAX
 from tenure.web.holders import read_holders
-from tenure.web.jobs import Job, judge
-from tenure.web.reader import Reader
+from tenure.web.jobs import Job, summarize
 
 T = TypeVar("T")
 
@@ -72,7 +74,7 @@ class Snapshots:
 
     def __init__(self, coordinator: AsyncCoordinator, names: Sequence[str] = ()) -> None:
         self._coordinator = coordinator
-        self._reader: Reader | None = None
+        self.storage = JobStorage(coordinator)
         self._status = _Picture(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self.ready = _Picture(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
         self.jobs = _Picture(coordinator, self._read_jobs, SHARE)
@@ -84,10 +86,11 @@ class Snapshots:
         return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
 
     async def _read_jobs(self) -> tuple[float, list[Job]]:
-        self._reader = self._reader or Reader(self._coordinator)
-        now, found = await self._reader.read()
+        # Work that is done while a long listing is read must not look late.
+        now = self.storage.now()
+        statuses = await read_status(self.storage)
         # The event loop may be that of the user's application.
-        return now, await asyncio.to_thread(judge, now, found)
+        return now, await asyncio.to_thread(summarize, statuses, now, ROWS_MAX)
 
     async def _list(self) -> list[LeaseInfo]:
         return [lease async for lease in self._coordinator.leases()]

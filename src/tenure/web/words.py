@@ -1,4 +1,4 @@
-"""The times of a job in words, and errors that are fit to be shown."""
+"""A job's schedule in words."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from datetime import timezone
 from typing import Final
 
 from tenure.core.errors import UsageError
-from tenure.core.jobs.registry import About
-from tenure.core.jobs.times import Cron
+from tenure.jobs.records import Registration
+from tenure.jobs.times import Cron
 
 _UNITS_MS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
 # How Celery and APScheduler print their times.
@@ -18,15 +18,10 @@ _CELERY_EVERY: Final = re.compile(r"freq: ([\d.]+) (day|hour|minute|second)s?")
 _CELERY_CRON: Final = re.compile(r"crontab: (.+) \(m/h/dM/MY/d\)")
 _APSCHEDULER_EVERY: Final = re.compile(r"interval\[(?:(\d+) days?, )?(\d+):(\d+):([\d.]+)\]")
 _APSCHEDULER_FIELD: Final = re.compile(r"(\w+)='([^']*)'")
-_PASSWORD: Final = re.compile(
-    r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE
-)
-# The end of a long error is cut off, perhaps within a password.
-_CUT_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:\W|$))[^\s@]+$")
 
 
-def times(about: About) -> str:
-    """Such as "Every 5 minutes". Times that have no words here come as their scheduler prints them."""
+def times(about: Registration) -> str:
+    """Such as "Every 5 minutes". A schedule that has no wording here is shown as its scheduler prints it."""
     if about.times is None:
         return "When submitted"
     if about.every_ms:
@@ -74,8 +69,3 @@ def _of_another_scheduler(text: str) -> str | None:
 def _cron_of_both_days(fields: list[str]) -> str | None:
     """Other schedulers want the day of the month and the weekday to match. For cron, one is enough."""
     return _cron(" ".join(fields)) if "*" in fields[2::2] else None
-
-
-def without_passwords(error: str) -> str:
-    """An error may quote the URL of a database."""
-    return _CUT_PASSWORD.sub(r"\1***", _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", error))

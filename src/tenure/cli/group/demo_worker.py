@@ -17,7 +17,6 @@ from tenure.jobs import Run
 JOB = "billing"
 RUN = "this-month"
 LEASE_S = 3.0
-OPTIONS = tenure.JobOptions(lease_time=LEASE_S, poll=0.2)
 
 
 def charge(port: int, worker: str, customer: int, key: str) -> None:
@@ -28,14 +27,14 @@ def charge(port: int, worker: str, customer: int, key: str) -> None:
         service.getresponse()
 
 
-def for_the_page(coordinator: tenure.Coordinator) -> list[object]:
-    """More periodic work, so that the page has something to show."""
+def for_the_dashboard(coordinator: tenure.Coordinator) -> list[object]:
+    """More periodic work, so that the dashboard has something to show."""
 
-    @tenure.leader_scheduled(tenure.LeaderElector(coordinator), "refresh-prices", every=5)
+    @tenure.scheduled(coordinator, "refresh-prices", every=5)
     def refresh_prices(due: datetime) -> None:
         time.sleep(0.1 + due.second % 7 / 10)
 
-    @tenure.job(coordinator, "export-orders", every=10, options=tenure.JobOptions(tries=1))
+    @tenure.job(coordinator, "export-orders", every=10, max_attempts=1)
     def export_orders(run: Run) -> None:
         time.sleep(0.3)
         if run.due is not None and run.due.second == 0 and run.due.minute % 2 == 0:
@@ -55,13 +54,13 @@ def main() -> None:
     def customers(run: Run, after: int | None) -> range:
         return range((after or 0) + 1, given["customers"] + 1)[:100]
 
-    @tenure.job(coordinator, JOB, each=customers, options=OPTIONS)
+    @tenure.job(coordinator, JOB, each=customers, lease_time=LEASE_S)
     def bill(run: Run, customer: int) -> None:
         run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_ttl=24 * 3600)
 
     # Every worker submits the run, and it happens once.
     bill.submit(RUN)
-    tenure.serve(coordinator, bill, *(for_the_page(coordinator) if given["web"] else ()))
+    tenure.serve(coordinator, bill, *(for_the_dashboard(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":

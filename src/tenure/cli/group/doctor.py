@@ -10,7 +10,7 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
-from tenure.cli.output import emit, emit_json, plain, printable
+from tenure.cli.output import emit, emit_json, printable
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -18,6 +18,7 @@ from tenure.cluster.protocol.limits import (
     CONNECTIONS_MAX,
 )
 from tenure.core.errors import UsageError
+from tenure.core.plain import plain
 from tenure.core.runtime.address import Address
 
 if TYPE_CHECKING:
@@ -203,8 +204,8 @@ def _limits(facts: Facts) -> Iterator[Finding]:
 def _records(facts: Facts) -> Iterator[Finding]:
     used = max(map(records_share, facts.nodes.values()), default=0)
     if used > USED_MAX:
-        text = f"the records take {used:.0%} of their room. When it is full, no job can be submitted and no step begins"
-        yield Finding("warning", text, "give your jobs a shorter JobOptions(keep=…), or delete records of your own")
+        text = f"records use {used:.0%} of the available space. Above 70%, new runs are refused"
+        yield Finding("warning", text, "set a shorter retention= on your jobs, or delete records of your own")
 
 
 def _exposed(facts: Facts) -> Iterator[Finding]:

@@ -8,7 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tenure.cli.options import CLIENT, JSON, TIMEOUT, Action, Option, Parser, open_coordinator, seconds
-from tenure.cli.output import emit, emit_json, plain, table, yes_no
+from tenure.cli.output import emit, emit_json, table, yes_no
+from tenure.core.plain import plain
 
 if TYPE_CHECKING:
     from tenure.core.coordinator import Coordinator

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 
 from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator
-from tenure.cli.output import duration, emit, emit_json, plain, table, yes_no
+from tenure.cli.output import duration, emit, emit_json, table, yes_no
+from tenure.core.plain import plain
 
 DESCRIPTION = """
 Show the raft group: its members, the raft leader, whether it has a majority, and how many entries each member's log lacks.
