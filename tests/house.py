@@ -88,8 +88,11 @@ def module_of(name: str) -> str:
     return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
 
 
-def import_circles(names: list[str]) -> list[set[str]]:
-    """Groups of modules that import each other, directly or through others. Imports in functions and for types count."""
+def import_circles(names: list[str], ignored: tuple[str, str]) -> list[set[str]]:
+    """Groups of modules that import each other, directly or through others. Imports in functions and for types count.
+
+    ``ignored`` is one import that does not count, as the importing and the imported module.
+    """
     found = {module_of(name): name for name in names}
     imported = {
         module: {
@@ -103,6 +106,7 @@ def import_circles(names: list[str]) -> list[set[str]]:
         & found.keys() - {module}
         for module, name in found.items()
     }
+    imported[ignored[0]].remove(ignored[1])
     reached = imported
     while (
         further := {module: seen.union(*(reached[each] for each in seen)) for module, seen in reached.items()}

@@ -55,10 +55,9 @@ HOMES: dict[str, tuple[str, ...]] = {
     "uvloop": (ENV,),
     "msgpack": ("cluster/protocol/codec.py",),
     "prometheus_client": ("src/tenure/observe/metrics.py", "src/tenure/web/application.py"),
-    "cronsim": ("src/tenure/core/jobs/times.py",),
+    "cronsim": ("src/tenure/jobs/times.py",),
     "time": (ENV, PROVIDERS, "src/tenure/cli/", TESTING),
     "secrets": (),
-    "uuid": (),
     "socket": (
         ENV,
         "cluster/platform/env.py",
@@ -95,6 +94,8 @@ OPENERS = (
     "cluster/platform/files.py", "cluster/platform/machine.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/",
     "cluster/net/tls.py", PROVIDERS,
 )  # fmt: skip
+# The one exception to the import rule: ``Coordinator.jobs`` imports its class when it is first used.
+LAZY_IMPORT = ("tenure.core.coordinator", "tenure.jobs.admin")
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 
 
@@ -143,6 +144,7 @@ def test_imports_go_down_only() -> None:
         for found in imports(name)
         if found.module.partition(".")[0] == "tenure"
         and not may_import(module_of(name).partition(".")[2], found.module.partition(".")[2])
+        and (module_of(name), found.module) != LAZY_IMPORT
     ]
     upward += [
         f"{name} imports {module}"
@@ -154,7 +156,36 @@ def test_imports_go_down_only() -> None:
 
 
 def test_no_modules_import_each_other() -> None:
-    assert import_circles(files(*PRODUCT, suffixes=(".py", ".pyi"))) == []
+    assert import_circles(files(*PRODUCT, suffixes=(".py", ".pyi")), LAZY_IMPORT) == []
+
+
+def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> None:
+    """This covers every module that can have a run's record, because it imports something from ``tenure.jobs``."""
+
+    def assigns(node: ast.AST) -> bool:
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("replace", "dataclasses.replace"):
+            return any(keyword.arg in guarded for keyword in node.keywords)
+        return isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in guarded
+
+    guarded = ("state", "attempts", "attempt")
+    assigning = {
+        name
+        for name in files("src/tenure")
+        if any(found.module.startswith("tenure.jobs") for found in imports(name)) and any(map(assigns, nodes(name)))
+    }
+    assert assigning == {"src/tenure/jobs/states.py"}
+
+
+def test_only_the_job_storage_spells_keys_of_jobs() -> None:
+    spelled = [
+        f"{name}:{node.lineno} {node.value}"
+        for name in files(*PRODUCT)
+        if not name.startswith("src/tenure/jobs/storage/")
+        for node in nodes(name)
+        if isinstance(node, ast.Constant) and isinstance(node.value, (str, bytes))
+        if re.match(r"b?['\"]job/", repr(node.value))
+    ]
+    assert not spelled, spelled
 
 
 def test_the_product_imports_nothing_of_the_tests() -> None:

@@ -6,12 +6,8 @@ import asyncio
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
-import pytest
-
 import tenure
-import tenure.electors
 import tenure.jobs
-from tenure.jobs import schedule as schedules
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
@@ -20,15 +16,15 @@ from tests.support import eventually
 def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any) -> Any:
     """Start a schedule, and return what closes it."""
     if not isinstance(form, Asyncio):
-        schedule = tenure.leader_scheduled(tenure.LeaderElector(way), name, **rhythm)(due.append)
+        schedule = tenure.scheduled(way, name, **rhythm)(due.append)
         schedule.start()
         return schedule.close
 
     async def note(at: datetime) -> None:
         due.append(at)
 
-    async def begin() -> tenure.jobs.AsyncSchedule:
-        made = tenure.leader_scheduled(tenure.electors.AsyncLeaderElector(way), name, **rhythm)(note)
+    async def begin() -> tenure.jobs.AsyncJob:
+        made = tenure.scheduled(way, name, **rhythm)(note)
         made.start()
         return made
 
@@ -68,9 +64,8 @@ def times_pass() -> None:
 
 
 def test_a_schedule_is_paused_run_on_request_and_resumed_for_all_processes(
-    ways: Coordinators, form: Form, name: str, monkeypatch: pytest.MonkeyPatch
+    ways: Coordinators, form: Form, name: str
 ) -> None:
-    monkeypatch.setattr(schedules, "NAP_S", 0.02)
     due: list[datetime] = []
     closers = [started(form, way, name, due, every=0.1, catch_up="all") for way in (ways.one, ways.other, ways.one)]
     eventually(lambda: len(due) >= 2, 20)

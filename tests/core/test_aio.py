@@ -89,11 +89,11 @@ def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator
             await latch.start("latch")
             assert await latch.wait(20)
 
-        @tenure.leader_scheduled(tenure.aio.LeaderElector(tenure_local), "often", every=0.1)
+        @tenure.scheduled(tenure_local, "often", every=0.1)
         async def often(due: object) -> None:
             ran.set()
 
-        assert isinstance(often, tenure.jobs.AsyncSchedule)
+        assert isinstance(often, tenure.jobs.AsyncJob)
         async with often:
             await asyncio.wait_for(ran.wait(), 20)
 

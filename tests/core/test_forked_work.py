@@ -23,7 +23,7 @@ def test_child_of_a_job_ends_with_its_own_status() -> None:
                     sys.exit(3)
                 statuses[form] = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
-        with tenure.leader_scheduled(tenure.LeaderElector(coordinator), "a", every=0.1)(lambda due: job("schedule")):
+        with tenure.scheduled(coordinator, "a", every=0.1)(lambda due: job("schedule")):
             eventually(lambda: "schedule" in statuses)
         with tenure.recipes.Supervisor(coordinator, lambda: ["supervisor"], job):
             eventually(lambda: "supervisor" in statuses)
@@ -43,7 +43,7 @@ def test_child_can_close_but_not_serve_what_its_parent_started() -> None:
         # No other thread may ask for the interpreter at the fork: the child would wait for it.
         sys.setswitchinterval(100)
         coordinator = tenure.local()
-        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "a", every=3600)(print)
+        schedule = tenure.scheduled(coordinator, "a", every=3600)(print)
         supervisor = tenure.recipes.Supervisor(coordinator, list, print, refresh=60)
         latch = tenure.LeaderLatch(coordinator)
         with schedule, supervisor, latch:

@@ -141,13 +141,13 @@ def test_a_latch_or_a_schedule_of_a_closed_coroutine_ends_without_awaiting(latch
                 await of.start("job")
                 assert await of.wait(20)
             else:
-                of = tenure.leader_scheduled(AsyncLeaderElector(coordinator), "job", every=3600)(work)
+                of = tenure.scheduled(coordinator, "job", every=3600)(work)
             run = body(of)
             run.send(None)
-            task = of._task
+            ended = of._task if latch else asyncio.wrap_future(of._served.gone)
             run.close()
-            await asyncio.wait({task}, timeout=20)
-            assert task.done()
+            await asyncio.wait({ended}, timeout=20)
+            assert ended.done()
             assert (await coordinator.aio.state("job")).status == "free"
 
     asyncio.run(main())

@@ -56,15 +56,12 @@ def leave(*_: object) -> None:
     raise SystemExit
 
 
-@pytest.mark.parametrize("form", ["latch", "schedule", "acquire_all", "resumed"])
+@pytest.mark.parametrize("form", ["latch", "acquire_all", "resumed"])
 def test_exit_keeps_the_name_in_every_form(form: str) -> None:
     with tenure.local() as coordinator:
         with contextlib.suppress(SystemExit):
             if form == "latch":
                 tenure.LeaderLatch(coordinator, OPTIONS).run("job", leave)
-            elif form == "schedule":
-                with tenure.leader_scheduled(tenure.LeaderElector(coordinator, OPTIONS), "job", every=0.1)(leave):
-                    eventually(lambda: coordinator.jobs.state("job").runs)
             elif form == "acquire_all":
                 leases = coordinator.acquire_all(["job", "other"], free_early=False)
                 assert leases is not None

@@ -120,7 +120,6 @@ def test_several_leaders_are_refused_where_one_is_needed(tenure_local: Coordinat
     options = ElectionOptions(max_leaders=2)
     makers: list[Any] = [
         lambda: tenure.StrategicLeaderElector(tenure_local, options),
-        lambda: tenure.leader_scheduled(LeaderGroupElector(tenure_local), "job", every=60),
         lambda: tenure.recipes.MigrationGate(tenure_local, options),
         lambda: tenure.recipes.Supervisor(tenure_local, list, print, options=options),
     ]

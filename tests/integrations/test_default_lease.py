@@ -41,9 +41,7 @@ WAYS: dict[str, Callable[[Any, Callable[..., object]], AbstractContextManager[ob
     "job": job,
     "limit": limit,
     "supervisor": lambda coordinator, work: Supervisor(coordinator, lambda: ["key"], work),
-    "schedule": lambda coordinator, work: tenure.leader_scheduled(tenure.LeaderElector(coordinator), "name", every=0.1)(
-        work
-    ),
+    "schedule": lambda coordinator, work: tenure.scheduled(coordinator, "name", every=0.1)(work),
 }
 
 

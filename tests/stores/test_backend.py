@@ -160,7 +160,7 @@ def test_schedule_resumes_after_the_store_refused_the_account(
         with monkeypatch.context() as refusing:
             for method in ("open", "read", "swap"):
                 refusing.setattr(MemoryStore, method, refuse)
-            schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)
+            schedule = tenure.scheduled(coordinator, "job", every=0.1)
             stack.enter_context(schedule(runs.append))
             eventually(lambda: len(refusals) > 1, 10.0, "the schedule has tried again")
             with pytest.raises(tenure.CoordinationError):

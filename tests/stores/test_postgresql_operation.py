@@ -125,12 +125,10 @@ def test_free_slot_is_granted_while_the_other_holders_are_in_fenced_transactions
 def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) -> None:
     ran: list[str] = []
     times: list[datetime] = []
-    options = tenure.JobOptions(lease_time=1, poll=0.05)
     with tenure.connect(f"{url}?grace=1") as coordinator, contextlib.ExitStack() as stack:
-        elector = tenure.LeaderElector(coordinator)
-        submitted = tenure.job(coordinator, "submitted", options=options)(lambda run: ran.append(run.id))
-        scheduled = tenure.job(coordinator, "scheduled", every=6, options=options)(lambda run: ran.append("scheduled"))
-        schedule = tenure.leader_scheduled(elector, "schedule", every=6)(times.append)
+        submitted = tenure.job(coordinator, "submitted", lease_time=1)(lambda run: ran.append(run.id))
+        scheduled = tenure.job(coordinator, "scheduled", every=6, lease_time=1)(lambda run: ran.append("scheduled"))
+        schedule = tenure.scheduled(coordinator, "schedule", every=6)(times.append)
         for each in (submitted, scheduled, schedule):
             stack.enter_context(each)
 
@@ -188,11 +186,10 @@ def _login_refused(server: DurablePostgres, name: str, how: str) -> Iterator[Non
 def test_schedule_and_job_resume_after_the_role_was_refused(server: DurablePostgres, url: str, how: str) -> None:
     times: list[datetime] = []
     runs: list[str] = []
-    options = tenure.JobOptions(lease_time=1, poll=0.05)
     with (
         tenure.connect(url.replace("@", ":original@"), timeout=1) as coordinator,
-        tenure.leader_scheduled(tenure.LeaderElector(coordinator), "schedule", every=0.2)(times.append),
-        tenure.job(coordinator, "job", every=0.2, options=options)(lambda run: runs.append(run.id)),
+        tenure.scheduled(coordinator, "schedule", every=0.2)(times.append),
+        tenure.job(coordinator, "job", every=0.2, lease_time=1)(lambda run: runs.append(run.id)),
     ):
         eventually(lambda: times and runs, 30.0, "both have run")
         with _login_refused(server, role(url), how):

@@ -82,7 +82,7 @@ def test_no_scheduled_time_runs_twice_during_a_planned_failover() -> None:
 
     def start_worker() -> None:
         coordinator = stack.enter_context(tenure.connect(f"{sentinel_url(sentinel)}?grace=1"))
-        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.2)
+        schedule = tenure.scheduled(coordinator, "report", every=0.2)
         stack.enter_context(schedule(report))
 
     with watched() as (primary, replica, sentinel), contextlib.ExitStack() as stack:

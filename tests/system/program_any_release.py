@@ -9,6 +9,7 @@ import os
 import select
 import sys
 import time
+from contextlib import AbstractContextManager, nullcontext
 
 import tenure
 
@@ -17,15 +18,19 @@ def say(*words: object) -> None:
     os.write(1, (" ".join(map(str, words)) + "\n").encode())
 
 
+def schedule(coordinator: tenure.Coordinator) -> AbstractContextManager[object]:
+    """The earliest commit stored its schedules in a format that no release reads, so it runs none."""
+    if not hasattr(tenure, "scheduled"):
+        return nullcontext()
+    return tenure.scheduled(coordinator, "tick", every=0.5, catch_up="all")(lambda due: say("due", due.timestamp()))
+
+
 def main(nodes: str, label: str) -> None:
     say("source", tenure.__file__)
     with tenure.connect(nodes, timeout=60) as coordinator:
         held = coordinator.acquire(f"held/{label}", lease_time=10, auto_extend=True)
         assert held is not None
-        elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(lease_time=10, auto_extend=True))
-        with tenure.leader_scheduled(elector, "tick", every=0.5, catch_up="all")(
-            lambda due: say("due", due.timestamp())
-        ):
+        with schedule(coordinator):
             # The test closes the standard input to end this.
             while not select.select([0], [], [], 0)[0]:
                 lease = coordinator.acquire("counter", lease_time=10, wait_time=60, auto_extend=True)

@@ -23,9 +23,8 @@ def work(due: datetime) -> None:
 
 
 if __name__ == "__main__":
-    options = tenure.ElectionOptions(lease_time=1, auto_extend=True)
     with (
         tenure.connect(NODES) as coordinator,
-        tenure.leader_scheduled(tenure.LeaderElector(coordinator, options), "job", every=0.2)(work),
+        tenure.scheduled(coordinator, "job", every=0.2, lease_time=1)(work),
     ):
         sys.stdin.read()

@@ -19,13 +19,13 @@ from typing import Any
 
 import prometheus_client
 import pytest
+from tenure.core.jobs.registry import About
+from tenure.core.jobs.runs import encode
 
 import tenure
 import tenure.observe
 from tenure.cluster import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
-from tenure.core.jobs.registry import About
-from tenure.core.jobs.runs import encode
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk

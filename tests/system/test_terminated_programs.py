@@ -30,13 +30,13 @@ JOB = """
         await asyncio.to_thread(job, None)
 
     coordinator = tenure.connect(sys.argv[1])
-    scheduled = lambda name: tenure.leader_scheduled(tenure.LeaderElector(coordinator), name, every=0.1)
+    scheduled = lambda name: tenure.scheduled(coordinator, name, every=0.1)
     """
 SERVED = {
     "schedule": "tenure.serve(coordinator, scheduled('job')(job))",
     "latch": "tenure.serve((tenure.LeaderLatch(coordinator, on_elected=job), 'job'))",
     "asyncio": """
-        schedule = tenure.leader_scheduled(tenure.aio.LeaderElector(coordinator), "job", every=0.1)(job_of_a_task)
+        schedule = tenure.scheduled(coordinator, "job", every=0.1)(job_of_a_task)
         asyncio.run(tenure.aio.serve(coordinator.aio, schedule))
         """,
     "blocking in asyncio": "asyncio.run(tenure.aio.serve(scheduled('job')(job)))",
@@ -142,10 +142,10 @@ def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
 
 def test_serve_refuses_what_is_closed() -> None:
     with tenure.local() as coordinator:
-        elector, latch = tenure.LeaderElector(coordinator), tenure.LeaderLatch(coordinator)
+        latch = tenure.LeaderLatch(coordinator)
         latch.start("a")
         started: list[Any] = [
-            tenure.leader_scheduled(elector, "b", every=3600)(print),
+            tenure.scheduled(coordinator, "b", every=3600)(print),
             tenure.job(coordinator, "c")(print),
             tenure.recipes.Supervisor(coordinator, list, print),
         ]
@@ -157,7 +157,7 @@ def test_serve_refuses_what_is_closed() -> None:
                 tenure.serve(thing)
         without_coordinator = (
             tenure.job(coordinator, "d")(print),
-            tenure.leader_scheduled(elector, "e", every=3600)(print),
+            tenure.scheduled(coordinator, "e", every=3600)(print),
         )
     for thing in without_coordinator:
         with pytest.raises(tenure.UsageError, match="is closed"):

@@ -87,9 +87,10 @@ class SchedulerListing:
     ) -> None:
         """Add a run to the history, in the background."""
         began, end = due.timestamp(), ended.timestamp()
-        run = Summary(run_id(ms_of(began)), success, end, began, max(0.0, end - began), ms_of(began))
+        due_ms = ms_of(began)
+        run = Summary(run_id(due_ms), success if error is None else "failed", end, began, max(0.0, end - began), due_ms)
         if error is not None:
-            run = replace(run, state="failed", error=describe(error), traceback=traceback_of(error))
+            run.error, run.traceback = describe(error), traceback_of(error)
         self._notes.append((self._prefix + name, run))
 
     def changed(self) -> None:
