@@ -118,6 +118,8 @@ class Work(Part):
     steps: dict[str, Step] = field(default_factory=dict)
     attempts: int = 0
     attempt: int = 0
+    # It takes part in comparisons, because work that equals the default is not stored.
+    unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
 
     def open_step(self) -> tuple[str, Step] | None:
         """The step whose outcome is unknown. There is at most one, because no other step begins until it is settled."""
