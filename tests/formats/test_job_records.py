@@ -1,90 +1,199 @@
-"""The records of jobs never change: processes of two releases read each other's. ``jobs-1.json`` has the stored ones."""
+"""Processes of two releases read each other's job records. ``jobs.json`` has stored samples, and ``jobs-1.json`` those of format 1."""
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import json
-from dataclasses import replace
+from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tenure.core.jobs import bell
-from tenure.core.jobs.ledger import Ledger
-from tenure.core.jobs.registry import About, about_key
-from tenure.core.jobs.runs import FORMAT, Intent, Marker, RunRecord, Step, Suspect, Verdict, decode, encode
-from tenure.core.jobs.schedules import Control, RunLog, control_key, run_id
+import tenure
+from tenure.jobs import records
+from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
 from tenure.jobs.steps import key_of
-from tests.contract.support_backend import plain
+from tenure.jobs.storage import Message, Ready, keys
+from tenure.jobs.times import run_id
+from tests.formats.job_samples import ITEM, SAMPLES, stored
+from tests.support import eventually
 
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
 
-STORED = Path(__file__).with_name(f"jobs-{FORMAT}.json")
-STEPS = {
-    "charge": Step("k1", 2, done=True, result={"id": "é"}),
-    "mail": Step("k2", 2, 1, [Intent(7, "host:1", 5.5)], 60.0, 6.5),
-}
-ITEM = RunRecord(
-    "night:4",
-    "b1",
-    1.5,
-    2,
-    ["a"],
-    1000,
-    3,
-    "in_doubt",
-    2,
-    9.5,
-    "why",
-    None,
-    4,
-    STEPS,
-    "night",
-    6,
-    None,
-    0,
-    2.5,
-    "host:1",
-    1,
-)
-RECORDS = {
-    "run": RunRecord("night", "b1", 1.5, 2, after=4, aside=ITEM, misses=1),
-    # Without the keys that were added since.
-    "marker": replace(Marker.of(ITEM, "done", 10.5), steps=None),
-    "verdict": Verdict(False, "person", 8.5, new_key=True),
-    "suspect": Suspect("billing", "night:4", "mail", "k2", 7, "host:1", 5.5, 11.5),
-    "about": About("billing", "job", "@daily UTC", None, "@daily", "UTC", 2),
-}
+FORMAT_1 = json.loads(Path(__file__).with_name("jobs-1.json").read_text())
+ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
+
+each_kind = pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
 
 
-def samples() -> dict[str, Any]:
-    with plain() as coordinator:
-        ledger = Ledger(coordinator, "billing")
-    claim: Any = SimpleNamespace(ledger=ledger, run=ITEM)
-    keys = [
-        ledger.key("open", "night"),
-        ledger.key("done", "é"),
-        ledger.verdict_key(ITEM, "k2", 7),
-        ledger.lease_name("night"),
-    ]
-    return {
-        **{name: encode(record).decode() for name, record in RECORDS.items()},
-        "keys": [*keys, ledger.bell, about_key("billing"), control_key("every day"), bell.KEY],
-        "ids of times": [run_id(1000), run_id(1001)],
-        "idempotency keys": [key_of(claim, "charge", 0), key_of(claim, "charge", 1)],
-        "control": Control(True, 1000, 2, 3000, 4, 5).encode().decode(),
-        "runs of another scheduler": RunLog(None, (), "why", 1000, 2000).encode().decode(),
+def parts_of(value: object) -> Iterator[Part]:
+    if isinstance(value, Part):
+        yield value
+        value = [each for name, each in vars(value).items() if name != "unknown"]
+    if isinstance(value, (list, dict)):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from parts_of(each)
+
+
+def stored_fields(part: Any) -> list[dataclasses.Field[Any]]:
+    return [each for each in dataclasses.fields(part) if each.metadata.get("stored", True)]
+
+
+def test_samples_set_every_field_of_every_record() -> None:
+    kinds = [each for each in vars(records).values() if isinstance(each, type) and issubclass(each, Part)]
+    declared = {(kind, field.name) for kind in kinds for field in stored_fields(kind)}
+    assert declared == {
+        (type(part), field.name)
+        for part in parts_of(SAMPLES)
+        for field in stored_fields(part)
+        if getattr(part, field.name) not in (field.default, [], {})
     }
 
 
-def test_records_and_idempotency_keys_stay_as_they_are() -> None:
-    assert samples() == json.loads(STORED.read_text()), (
-        "open runs depend on these: see 'Change a format' in docs/contributing.md"
+@each_kind
+def test_record_is_written_and_read_as_it_is_stored(sample: Stored) -> None:
+    newest = stored()[type(sample).__name__][-1].encode()
+    assert encode(sample) == newest, ADVICE
+    assert decode(type(sample), "key", newest) == sample
+
+
+@each_kind
+def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
+    for text in stored()[type(sample).__name__]:
+        assert json.loads(encode(decode(type(sample), "key", text.encode()))) == json.loads(text), ADVICE
+
+
+def test_idempotency_keys_and_ids_of_times_are_those_of_format_1() -> None:
+    assert [key_of(ITEM, "charge", 0), key_of(ITEM, "charge", 1)] == FORMAT_1["idempotency keys"], ADVICE
+    assert [run_id(1000), run_id(1001)] == FORMAT_1["ids of times"], ADVICE
+
+
+def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) -> None:
+    job = tenure.job(tenure_local, "billing")(print)
+    job.submit("é")
+    tenure_local.jobs.pause("billing")
+    hashed = "4a99557e4033c3539de2eb65472017cad5f9557f7a0625a09f1c3f6e2ba69c4c"
+    entry = json.loads(tenure_local.records.get(f"job/run/billing/{hashed}").value)["entry"]  # type: ignore[union-attr]
+    assert entry.startswith("job/queue/billing/")
+    assert {"job/about/billing", "job/control/billing", entry} <= {key for key, _ in tenure_local.records.list()}
+    assert keys.EntryKey.of("job/later/0000000001500.3.0b/billing") == ("billing", 1.5, 3)
+    assert keys.EntryKey.of("job/parked/billing/0000000001500.3.0b") == ("billing", 1.5, 3)
+    assert keys.resolution_key(ITEM, "k2", 7) == "job/resolution/billing/b1/k2/7"
+    assert keys.run_lease_name("billing", "night") == "job/billing/night"
+    assert keys.worker_key("job/.worker/0a") == "job/worker/0a"
+    assert keys.bucket("billing", "night") == ("job/archive/billing/2b87", bytes.fromhex("176473d7313395b6"))
+    assert [*keys.FOLDERS.values(), keys.DECLARED] == [
+        f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "control/.losses")
+    ]
+    message = Message("ready", "billing", run=Ready("entry", "night", 2, 9.5, 900))
+    assert str(message) == "ready,billing,,entry,night,2,9.5,900"
+    assert Message.parse(f"{message},later") == message
+
+
+@each_kind
+def test_unknown_field_survives_a_save_at_every_level(sample: Stored) -> None:
+    for place in range(len(list(parts_of(sample)))):
+        later = copy.deepcopy(sample)
+        list(parts_of(later))[place].unknown = {"later": [place]}
+        data = encode(later)
+        assert b'"later"' in data
+        found = decode(type(sample), "key", data)
+        assert json.loads(encode(found)) == json.loads(data)
+
+
+def change(coordinator: tenure.Coordinator, key: str, **fields: object) -> bytes:
+    """Set fields of a stored record, as a later release would."""
+    data = json.dumps({**read(coordinator, key), **fields}).encode()
+    coordinator.records.put(key, data)
+    return data
+
+
+def read(coordinator: tenure.Coordinator, key: str) -> Any:
+    found = coordinator.records.get(key)
+    assert found is not None
+    return json.loads(found.value)
+
+
+def test_workers_and_operators_keep_unknown_fields(tenure_local: tenure.Coordinator) -> None:
+    old = tenure.job(tenure_local, "billing")(print)
+    old.submit("a")
+    tenure_local.jobs.pause("billing")
+    change(tenure_local, "job/run/billing/a", later=1, work=[{"later": 2}])
+    change(tenure_local, "job/about/billing", later=3)
+    change(tenure_local, "job/control/billing", later=4, pauses=[{"start_ms": 1, "later": 5}])
+
+    tenure_local.jobs.resume("billing")
+    tenure_local.jobs.retry("billing", "a")
+    with tenure.job(tenure_local, "billing", version=2, max_attempts=1)(lambda run: 1 / 0):
+        eventually(lambda: tenure_local.jobs.run("billing", "a").state == "failed", 20)
+
+    run, about, control = (
+        read(tenure_local, f"job/{key}") for key in ("run/billing/a", "about/billing", "control/billing")
     )
+    assert about["version"] == 2
+    assert [part["later"] for part in (run, run["work"][0], about, control, control["pauses"][0])] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("name", RECORDS)
-def test_stored_record_is_read_also_with_a_key_of_a_later_release(name: str) -> None:
-    stored = {**json.loads(json.loads(STORED.read_text())[name]), "later": 1}
-    assert decode(type(RECORDS[name]), name, json.dumps(stored).encode()) == RECORDS[name]
+@each_kind
+def test_each_kind_has_its_own_format_number(sample: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
+    kind, before = type(sample), [encode(each) for each in SAMPLES]
+    with monkeypatch.context() as later_release:
+        later_release.setattr(kind, "FORMAT", kind.FORMAT + 1)
+        after = [encode(each) for each in SAMPLES]
+        assert decode(kind, "key", before[SAMPLES.index(sample)]) == sample
+    (newer,) = set(after) - set(before)
+    with pytest.raises(NewerFormat, match=r"later release.*[Uu]pgrade"):
+        decode(kind, "key", newer)
+
+
+@pytest.mark.parametrize("key", ["job/about/billing", "job/run/billing/a", "job/history/billing"])
+def test_worker_leaves_a_record_of_a_newer_format_alone_and_does_the_rest(
+    key: str, tenure_local: tenure.Coordinator
+) -> None:
+    ran: list[str] = []
+    job = tenure.job(tenure_local, "billing", concurrency=1)(lambda run: ran.append(run.id))
+    job.submit("a")
+    job.submit("b")
+    if tenure_local.records.get(key) is None:
+        tenure_local.records.put(key, b"{}")
+    newer = change(tenure_local, key, format=99)
+    expected = ["b", "c"] if key.endswith("/a") else ["a", "b", "c"]
+    with tenure.job(tenure_local, "billing", concurrency=1)(job.function) as worker:
+        eventually(lambda: "b" in ran, 20)
+        worker.submit("c")
+        eventually(lambda: len(ran) == len(expected), 20)
+    assert sorted(ran) == expected
+    assert read(tenure_local, key) == json.loads(newer)
+    assert [(each.kind, "later release" in each.message) for each in tenure_local.jobs.problems()] == [
+        ("unreadable", True)
+    ]
+
+
+@pytest.mark.parametrize("name", ["run", "marker", "verdict", "suspect", "about"])
+def test_record_of_format_1_is_refused_as_every_kind(name: str) -> None:
+    for sample in SAMPLES:
+        with pytest.raises(Unreadable, match="format 1 of a development version") as refusal:
+            decode(type(sample), name, FORMAT_1[name].encode())
+        assert not isinstance(refusal.value, NewerFormat)
+
+
+def test_job_with_records_of_format_1_does_no_work_until_they_are_deleted(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its open and finished runs have keys that are no longer read, so any of them could run a second time."""
+    tenure_local.records.put("job/about/billing", FORMAT_1["about"].encode())
+    tenure_local.records.put("job/open/billing/night", FORMAT_1["run"].encode())
+    ran: list[str] = []
+    job = tenure.job(tenure_local, "billing", every=0.1)(lambda run: ran.append(run.id))
+    for attempt in (job.submit, job.run):
+        with pytest.raises(tenure.UsageError, match=r"format 1 .* delete the records"):
+            attempt("night")
+    with job:
+        eventually(lambda: "format 1 of a development version" in caplog.text, 20)
+        (problem,) = tenure_local.jobs.problems()
+        assert (problem.id, "format 1" in problem.message, ran) == ("billing:unreadable", True, [])
+    for key in ("job/open/billing/night", "job/about/billing"):
+        tenure_local.records.delete(key)
+    assert tenure.job(tenure_local, "billing")(job.function).run("night").state == "done"

@@ -1,0 +1,96 @@
+"""One sample of each kind of job record, with every field set. ``python -m tests.formats.job_samples`` stores the new ones."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from tenure.jobs import records as r
+from tenure.jobs.codec import Stored, encode
+
+STORED = Path(__file__).with_name("jobs.json")
+
+INTENT = r.Intent(7, "host:1", 5.5)
+OWNER = r.Owner("job/.worker/0a", 6)
+FAILURE = r.Failure(4.5, "ValueError: why", "host:1", '  File "a.py", line 1, in f\n')
+STEPS = {
+    "charge": r.Step("k1", 2, done=True, result={"id": "é"}),
+    "print": r.Step("k3", 2, done=True, result_missing=True),
+    "mail": r.Step("k2", 2, new_keys=1, intents=[INTENT], key_ttl=60.0, noticed=6.5, checked_until=3.5),
+}
+ITEM = r.RunRecord(
+    "night:4",
+    "b1",
+    1.5,
+    2,
+    state="in_doubt",
+    parent="night",
+    unverified=True,
+    wake_at=9.5,
+    work=[r.Work(4, STEPS, attempts=2, attempt=3)],
+    job="billing",
+)
+RUN = r.RunRecord(
+    "night",
+    "b1",
+    1.5,
+    2,
+    state="running",
+    updated=8.5,
+    entry="job/queue/billing/0000000001500.0.0b",
+    first_revision=3,
+    args=["a"],
+    loop=True,
+    single_attempt=True,
+    due_ms=1000,
+    requested=True,
+    bypassed_pause=900,
+    owner=OWNER,
+    error="ValueError: why",
+    traceback=FAILURE.traceback,
+    after=4,
+    split=ITEM,
+    misses=1,
+    items=4,
+    items_split=1,
+    began=2.5,
+    attempt_began=7.5,
+    ended=10.5,
+    node_id="host:1",
+    token=7,
+    failing_since=4.5,
+    failures=[FAILURE],
+    steps_done=["charge"],
+    suspect_since=2.0,
+    checked_until=3.5,
+    copied=True,
+)
+SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why")
+SAMPLES: list[Stored] = [
+    RUN,
+    r.Entry(r.RunRecord("night", "b1", 1.5, 2), OWNER),
+    r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True),
+    r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
+    r.Registration("billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat"),
+    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
+    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
+    r.History([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
+    r.Swept(12.5),
+    r.WorkerRecord(OWNER, "host:1", {"billing": 2}),
+    r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),
+]
+
+
+def stored() -> dict[str, list[str]]:
+    """By kind, every sample that has been stored, oldest first."""
+    found: dict[str, list[str]] = json.loads(STORED.read_text())
+    return found
+
+
+if __name__ == "__main__":
+    known = stored()
+    for sample in SAMPLES:
+        of_kind = known.setdefault(type(sample).__name__, [])
+        if (text := encode(sample).decode()) not in of_kind:
+            of_kind.append(text)
+    STORED.write_text(json.dumps(known, indent=0) + "\n")
