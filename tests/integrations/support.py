@@ -46,6 +46,13 @@ def stand_ins(program: str) -> str:
     )
 
 
+# Append this to ``wsgi.py``. A start of the work returns only when its thread runs.
+SAY_IF_WORKING = """
+import threading
+print("working:", "tenure application" in [thread.name for thread in threading.enumerate()], flush=True)
+"""
+
+
 class Servers:
     """A directory with these files, and the lines that a reader types there. All that they start writes to one log."""
 

@@ -252,7 +252,7 @@ from tenure.integrations.django import with_jobs
 import django; django.setup()
 
 def running():
-    return "tenure expire-carts" in [thread.name for thread in threading.enumerate()]
+    return "tenure application" in [thread.name for thread in threading.enumerate()]
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
@@ -308,7 +308,6 @@ def test_setting_of_none_is_not_set(project: Path, tenure_group: NodeGroup) -> N
 
 
 JOB = """
-from django.db import connection
 from tenure.integrations.django import job
 from shop.models import Stock
 
@@ -317,8 +316,6 @@ def stocks(run, after):
 
 @job("count", each=stocks)
 def count(run, pk):
-    if run.id == "worker" and connection.connection is not None:
-        print("an old connection is open", flush=True)
     run.step("print", lambda key: print(run.id, Stock.objects.get(pk=pk).pk, flush=True))
 """
 COUNT = """

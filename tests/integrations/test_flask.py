@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.integrations.support import Servers, stand_ins
+from tests.integrations.support import SAY_IF_WORKING, Servers, stand_ins
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.testing.support_plugin import run_pytest
@@ -57,6 +57,21 @@ def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -
         server = servers.start(f"flask run --port {port}")
         eventually(lambda: sign_up(port), 30.0, "it serves")
         assert servers.leaders() == {server.pid}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "flask routes",
+        pytest.param("flask shell </dev/null", marks=pytest.mark.long),
+        pytest.param("gunicorn wsgi:app --check-config", marks=pytest.mark.long),
+    ],
+)
+def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_path: Path) -> None:
+    files = {**FILES, "wsgi.py": FILES["wsgi.py"] + SAY_IF_WORKING}
+    with Servers(tmp_path, files, TENURE_CONNECT="sqlite:///tenure.db") as servers:
+        assert "working: False" in servers.run(line)
+    assert not (tmp_path / "tenure.db").exists()
 
 
 def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> None:

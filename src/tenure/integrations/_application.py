@@ -25,7 +25,7 @@ from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured
 from tenure.integrations._leader import Leader, on_a_thread
-from tenure.jobs.decorators import AsyncJob, Job, decorator, is_async
+from tenure.jobs.decorators import AsyncJob, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, JobSettings, ScheduleSettings, takes
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -66,6 +66,10 @@ class Application(ABC):
 
     def _around(self) -> AbstractContextManager[object]:
         """Surrounds each call of a plain function."""
+        return contextlib.nullcontext()
+
+    def _around_loop(self) -> AbstractContextManager[object]:
+        """Surrounds all calls that one attempt of a plain job's loop makes."""
         return contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
@@ -115,6 +119,8 @@ class Application(ABC):
             settings = replace(settings, timezone=self._timezone())
         kind: Any = AsyncJob if is_async(function) else Job
         made: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
+        if isinstance(made, Job):
+            definition_of(made).around_loop = self._around_loop
         self._declare(name)
         self._jobs.append(made)
         return made

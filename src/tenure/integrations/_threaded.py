@@ -7,7 +7,7 @@ import concurrent.futures
 import concurrent.futures.thread  # Its exit handler must be older than ours, so that it runs later.
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from tenure._serve import serve
@@ -86,6 +86,15 @@ class ThreadedApplication(Application):
         # uWSGI would only print an error that comes after the fork.
         check(self._settings())
         in_each_worker(self._start)
+
+    def _starting_at_first_request(self, wsgi_application: Callable[..., object]) -> Callable[..., object]:
+        """For a framework's own commands, most of which load the application without serving it."""
+
+        def start_and_answer(*request: object) -> object:
+            self._start()
+            return wsgi_application(*request)
+
+        return start_and_answer
 
     def _command(self, words: Sequence[str], prog: str) -> int:
         """``work``, or any command of ``tenure`` with the application's settings. Returns the exit status."""

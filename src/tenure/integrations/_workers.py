@@ -28,10 +28,16 @@ def in_each_worker(start: Callable[[], object]) -> None:
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
         _after_fork_of_uwsgi(uwsgi, start)
-    elif _caller("gunicorn.app.base", "wsgi") and not _caller("gunicorn.arbiter", "spawn_worker"):
+    elif _in_master_of_gunicorn():
         _after_fork_of_gunicorn(start)
     else:
         start()
+
+
+def _in_master_of_gunicorn() -> bool:
+    """``--preload`` loads the application in ``wsgi``. ``--check-config`` loads it in ``run``, and never forks a worker."""
+    in_gunicorn = caller("gunicorn.app.base", "wsgi") or caller("gunicorn.app.base", "run")
+    return in_gunicorn is not None and caller("gunicorn.arbiter", "spawn_worker") is None
 
 
 def _after_fork_of_uwsgi(uwsgi: Any, start: Callable[[], object]) -> None:
@@ -59,7 +65,7 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
     master = os.getpid()
 
     def forked() -> None:
-        spawning = _caller("gunicorn.arbiter", "spawn_worker")
+        spawning = caller("gunicorn.arbiter", "spawn_worker")
         if spawning is None or os.getppid() != master:
             return
         # The worker has yet to change its user. The hook is set here because the master reads its settings again at each HUP.
@@ -70,8 +76,8 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
     os.register_at_fork(after_in_child=forked)
 
 
-def _caller(module: str, function: str) -> FrameType | None:
-    """The frame of that function, if it is among the callers. gunicorn does not say otherwise which of its processes this is."""
+def caller(module: str, function: str) -> FrameType | None:
+    """The frame of that function, if it is among the callers. Servers and commands do not say otherwise why they load an application."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return next(
         (frame for frame in frames if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module),

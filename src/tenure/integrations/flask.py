@@ -72,13 +72,7 @@ class Tenure(ThreadedApplication):
             self._start_in_each_worker()
             return
         app: Any = self._app
-        answer = app.wsgi_app
-
-        def start_and_answer(*request: object) -> object:
-            self._start()
-            return answer(*request)
-
-        app.wsgi_app = start_and_answer
+        app.wsgi_app = self._starting_at_first_request(app.wsgi_app)
 
     @property
     def _app(self) -> Flask:

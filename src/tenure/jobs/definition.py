@@ -7,6 +7,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta, timezone, tzinfo
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
@@ -117,6 +118,7 @@ class Definition:
         single_attempt: it is a schedule, whose function takes only the time.
         stopping: set when no further run or item may begin.
         probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
+        around_loop: surrounds all items of one attempt of a loop. A framework keeps its connections open in it.
         cursor_ms: how far this process last saw the schedule followed, or when it started. It replaces a cursor that is missing.
     """
 
@@ -137,6 +139,7 @@ class Definition:
     function: Callable[..., object] = print
     stopping: threading.Event = field(default_factory=threading.Event)
     probe: Callable[[str, str], object] = lambda when, step: None
+    around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
     cursor_ms: int | None = None
 
     @classmethod

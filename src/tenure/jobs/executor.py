@@ -188,7 +188,8 @@ async def _execute(
         context.push(lease)
     try:
         if _is_loop(job, run):
-            return await call_for_each(claim, failed, took_over)
+            with job.around_loop():
+                return await call_for_each(claim, failed, took_over)
         return failed or await (call_schedule if run.single_attempt else call_function)(claim)
     finally:
         for lease in leases:

@@ -26,6 +26,7 @@ from tenure.electors.options import ElectionOptions
 from tenure.electors.results import ActionFailed, LeaseLost, Skipped
 from tenure.integrations._environment import Settings, check
 from tenure.integrations._threaded import ThreadedApplication
+from tenure.integrations._workers import caller
 from tenure.jobs.decorators import is_async
 
 with extra("django"):
@@ -43,11 +44,20 @@ EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
 # How the names begin of tenure's threads, and of those of ``asyncio.to_thread``.
 _OUR_THREADS: Final = ("tenure", "asyncio")
+# The function in which ``runserver`` imports ``wsgi.py``.
+_RUNSERVER: Final = ("django.core.servers.basehttp", "get_internal_wsgi_application")
 
 Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 A = TypeVar("A", bound=Callable[..., Any])
+
+
+class _ThisThread(threading.local):
+    in_call = False
+
+
+_this_thread: Final = _ThisThread()
 
 
 class _Project(ThreadedApplication):
@@ -60,12 +70,21 @@ class _Project(ThreadedApplication):
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
         # ``job.run`` works in its caller's thread, which may be reading from a cursor.
-        close = _close_connections if threading.current_thread().name.startswith(_OUR_THREADS) else lambda: None
+        if not threading.current_thread().name.startswith(_OUR_THREADS):
+            yield
+            return
+        nested = _this_thread.in_call
+        close = _close_stale_connections if nested else _close_connections
         close()
+        _this_thread.in_call = True
         try:
             yield
         finally:
+            _this_thread.in_call = nested
             close()
+
+    def _around_loop(self) -> contextlib.AbstractContextManager[object]:
+        return self._around()
 
     @contextlib.asynccontextmanager
     async def _around_async(self) -> AsyncIterator[None]:
@@ -84,6 +103,18 @@ def _close_connections() -> None:
     """
     if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         connections.close_all()
+
+
+def _close_stale_connections() -> None:
+    """Between the items of a loop, close the connections that have had an error or are older than ``CONN_MAX_AGE``.
+
+    A ``CONN_MAX_AGE`` of 0 means one connection for each request, and here the whole attempt counts as one.
+    """
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block and (
+            connection.errors_occurred or connection.settings_dict["CONN_MAX_AGE"] != 0
+        ):
+            connection.close_if_unusable_or_obsolete()
 
 
 _project: Final = _Project()
@@ -143,6 +174,7 @@ def with_jobs(application: A) -> A:
     """Do the work in this web server's workers: ``application = with_jobs(get_wsgi_application())``, or the same in ``asgi.py``.
 
     The master process of gunicorn or uWSGI starts nothing, and neither do tests. A worker that stops waits for the functions that run.
+    Under a management command other than ``runserver``, the work starts with the first request, so ``check`` and ``shell`` start none.
     Under ASGI, the work starts after the application's own startup, if it has one, and stops before its shutdown.
 
     Raises:
@@ -156,6 +188,8 @@ def with_jobs(application: A) -> A:
         # Django would import the views at the first request, which is too late for the work that they declare.
         import_module(urls)
     if not is_async(application):
+        if caller("django.core.management", "execute") and not caller(*_RUNSERVER):
+            return cast(A, _project._starting_at_first_request(application))
         _project._start_in_each_worker()
         return application
     check(project_settings())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from django.apps import AppConfig
 from django.core import checks
@@ -11,10 +11,13 @@ from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
 
-from tenure.core.errors import UsageError
-from tenure.integrations._environment import check, target_of
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.integrations._environment import check, connect_as_configured, target_of
 from tenure.integrations.django import _project
 from tenure.integrations.django._settings import in_tests, project_settings
+from tenure.jobs.decorators import definition_of
+
+STORE_TIMEOUT_S: Final = 5.0
 
 
 class TenureConfig(AppConfig):
@@ -24,6 +27,7 @@ class TenureConfig(AppConfig):
     def ready(self) -> None:
         checks.register(check_setting, "tenure")
         checks.register(check_deployment, "tenure", deploy=True)
+        checks.register(check_lost_writes, "tenure", deploy=True)
         setting_changed.connect(_follow_setting)
         connection_created.connect(_leave_test_database)
         autodiscover_modules("jobs")
@@ -54,6 +58,34 @@ def check_deployment(**_: Any) -> list[Any]:
             text = f"tenure uses {beginning.rstrip(':')}, so each {each} runs every job by itself."
             return [checks.Warning(text, "Connect to a store that all your machines share.", id="tenure.W002")]
     return []
+
+
+def check_lost_writes(**_: Any) -> list[Any]:
+    """This is the only check that asks the store, because the answer depends on the server's settings and standbys."""
+    jobs = map(definition_of, _project._jobs)
+    names = ", ".join(job.name for job in jobs if not job.single_attempt and not job.accept_lost_writes)
+    if not names:
+        return []
+    try:
+        with connect_as_configured(project_settings()) as coordinator:
+            # A store that has not answered yet is assumed to lose writes.
+            if coordinator.promises.records == "may_lose_writes":
+                coordinator.ready(timeout=STORE_TIMEOUT_S)
+            promises = coordinator.promises
+    except UsageError:
+        # ``check_setting`` reports that.
+        return []
+    except CoordinationError as error:
+        text = f"tenure could not find out whether the store may lose writes: {error.detail}"
+        return [checks.Info(text, "Run this check where the store is reachable.", id="tenure.I001")]
+    if promises.records != "may_lose_writes":
+        return []
+    text = f"The store ({promises.store}) may lose writes, so steps without key_ttl fail in these jobs: {names}."
+    hint = (
+        "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable store. "
+        "If every step has key_ttl, add this id to SILENCED_SYSTEM_CHECKS."
+    )
+    return [checks.Warning(text, hint, id="tenure.W003")]
 
 
 def _follow_setting(setting: str, **_: Any) -> None:
