@@ -20,6 +20,7 @@ class InlineWorker:
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
         self._caller: Caller | None = None
+        self._advertised: str | None = None
         self._registered = False
         self._sweep_at = math.inf
         job.cursor_ms = self._waiting_since_ms = ms_of(job.storage.earliest())
@@ -39,6 +40,9 @@ class InlineWorker:
             self._caller = Caller(lease)
             self._caller.controls_age_s = 0.0
             await storage.advertise(WorkerRecord(owner_of(lease), lease.node_id, {job.name: job.version}))
+            previous, self._advertised = self._advertised, lease.name
+            if previous is not None:
+                await storage.remove_worker(previous)
         return self._caller
 
     def stop(self) -> None:
@@ -50,6 +54,7 @@ class InlineWorker:
     async def work(self) -> float:
         """Work until nothing is due. Returns when something will be, in seconds since 1970."""
         try:
+            await self.start()
             while (next_at := await self._once()) is None:
                 pass
         except BaseException:
