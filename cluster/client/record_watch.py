@@ -12,6 +12,7 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_requests import WatchRequest
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
+from tenure.core.limits import FIRST_PAGE
 from tenure.core.values import Record
 from tenure.core.watch import RecordItem
 
@@ -54,7 +55,8 @@ class RecordListing:
         return self._after is None
 
     def next_page(self) -> Operation[RecordPage]:
-        return Operation("records", (int(Op.RECORDS), self._prefix, self._after, LEASES_PAGE_MAX), RecordPage)
+        limit = LEASES_PAGE_MAX if self._after else FIRST_PAGE
+        return Operation("records", (int(Op.RECORDS), self._prefix, self._after, limit), RecordPage)
 
     def take(self, page: RecordPage) -> list[tuple[str, Record]]:
         if self._epoch != page.epoch:

@@ -25,5 +25,8 @@ SCHEDULE_JITTER_MAX_MS: Final = 24 * 3600 * 1000
 # The default for all that leads for long. Such a lease is renewed, so its length only says how long nobody leads after a crash.
 RENEWED_LEASE_S: Final = 10.0
 
+# The first page of a listing is small, because a worker that polls a queue often needs no more.
+FIRST_PAGE: Final = 64
+
 # By how much two clocks may differ in speed.
 CLOCK_DRIFT: Final = 0.01

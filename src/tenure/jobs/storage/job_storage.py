@@ -37,7 +37,6 @@ from tenure.jobs.records import (
 from tenure.jobs.storage.access import Access, Persistence, readable
 from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
 from tenure.jobs.storage.messages import Message, ready_message
-from tenure.jobs.times import ms_of
 
 log = logging.getLogger(__name__)
 
@@ -214,7 +213,7 @@ class JobStorage(Access):
     async def _enqueue(self, run: RunRecord, notify: bool, persist: Persistence | None) -> None:
         began, now = self.monotonic(), self.now()
         due = states.ready_at(run)
-        name = f"{ms_of(max(0.0, run.wake_at or run.created)):013d}.{run.revision}.{self.new_id()}"
+        name = f"{round(max(0.0, run.wake_at or run.created) * 1e6):017d}.{run.revision}.{self.new_id()}"
         if due is None:
             run.entry = f"{keys.PARKED}{run.job}/{name}"
         else:

@@ -100,7 +100,7 @@ class EntryKey(NamedTuple):
     @classmethod
     def of(cls, key: str) -> EntryKey | None:
         found = _entry_key(key)
-        return found and cls(found[1] or found[4] or "", int(found[2]) / 1000, int(found[3]))
+        return found and cls(found[1] or found[4] or "", int(found[2]) / 1e6, int(found[3]))
 
 
 def is_queued(entry: str | None) -> bool:

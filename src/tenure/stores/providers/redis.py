@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
 from tenure.core.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
+from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
@@ -137,10 +138,11 @@ class RedisStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         # "-" is the lowest character of a key, and "~" is above the highest.
         first = f"({cursor}!" if cursor else f"[{prefix or '-'}"
-        epoch, now, members = self._script(timeout, b"scan", first.encode(), f"({prefix}~".encode(), b"%d" % PAGE)
+        limit = PAGE if cursor else FIRST_PAGE
+        epoch, now, members = self._script(timeout, b"scan", first.encode(), f"({prefix}~".encode(), b"%d" % limit)
         pairs = (member.split(b" ", 1) for member in members)
         found = {key.decode(): _seen(stored, now, epoch) for key, stored in pairs}
-        return found, max(found) if len(members) == PAGE else None
+        return found, max(found) if len(members) == limit else None
 
     def clear(self, timeout: float) -> None:
         self._call(timeout, lambda connection, left: ask(connection, left, b"DEL", self._key))

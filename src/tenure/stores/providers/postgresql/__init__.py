@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.stores.connections import Connections, share
 from tenure.stores.providers.postgresql import epoch, schema, settings
@@ -32,8 +33,8 @@ _ROW_WAIT_IN_BATCH: Final = "50ms"
 _ROW_WAIT_ALONE: Final = "1s"
 
 _BATCH: Final = f"CALL {schema.BATCH_PROCEDURE}($1, $2, $3, $4, NULL)"
-_SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
-    WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT {PAGE}"""
+_SCAN: Final = """SELECT key, value, version FROM tenure_documents
+    WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT $4"""
 # A commit waits for the standby only if its transaction has written to a logged table.
 _REPLICATE: Final = """SET LOCAL client_min_messages = warning;
     INSERT INTO tenure_documents (namespace, key, version, token, value) VALUES ('', pg_backend_pid(), '', 0, '');
@@ -136,12 +137,13 @@ class PostgresStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         read_at = time.monotonic()
         deadline = read_at + timeout
-        rows = self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""))
+        limit = PAGE if cursor else FIRST_PAGE
+        rows = self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""), str(limit))
         found = {key.decode(): Seen(value, version.decode(), None) for key, value, version in rows}
         if doubtful := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
             self._replicate(deadline)
             self._unconfirmed.replicated(doubtful, read_at)
-        return found, rows[-1][0].decode() if len(rows) == PAGE else None
+        return found, rows[-1][0].decode() if len(rows) == limit else None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
         deadline = time.monotonic() + timeout

@@ -1,0 +1,110 @@
+"""Counts the requests of coordinators before batching, and the rows that their listings read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.cluster.client.link.request import Request
+from tenure.cluster.client.watch_requests import WatchRequest
+from tenure.jobs import states
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.records import Owner
+from tenure.jobs.storage.access import Access
+from tenure.stores.runner import StoreLoop
+from tenure.testing import NodeGroup, eventually
+from tests.stores.support_servers import Postgres, Redis
+
+_namespaces = itertools.count()
+
+
+class Counts:
+    """On Raft, the request that waits for the next notification is its delivery, like a message on a store, and is not counted."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.sent: list[str] = []
+        self.rows = 0
+        finished, made, pages = StoreLoop.finished, Request.__init__, Access._raw_pages
+
+        def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
+            self.sent += [f"{type(job.request).__name__} {getattr(job.request, 'key', getattr(job.request, 'prefix', ''))}" for job in jobs]
+            finished(loop, jobs, answers)
+
+        def count_raft(request: Request, *args: Any, **keywords: Any) -> None:
+            made(request, *args, **keywords)
+            if not isinstance(request, WatchRequest):
+                self.sent.append(type(request).__name__)
+
+        async def count_rows(access: Access, prefix: str) -> Any:
+            async for page, last in pages(access, prefix):
+                self.rows += len(page)
+                yield page, last
+
+        monkeypatch.setattr(StoreLoop, "finished", count_store)
+        monkeypatch.setattr(Request, "__init__", count_raft)
+        monkeypatch.setattr(Access, "_raw_pages", count_rows)
+
+    def during(self, seconds: float) -> list[str]:
+        """The requests within this span of real time."""
+        before = len(self.sent)
+        threading.Event().wait(seconds)
+        return self.sent[before:]
+
+
+def kinds(requests: list[str]) -> Counter[str]:
+    return Counter("/".join(each.split("/")[:3]) for each in requests)
+
+
+@contextlib.contextmanager
+def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
+    """Runs a server, and gives a function that returns the target of an empty namespace. A Raft group has only one."""
+    if kind == "raft":
+        with NodeGroup(folder, size=1) as group:
+            yield lambda: group.endpoints
+    else:
+        with (Postgres() if kind == "postgresql" else Redis()).running() as server:
+            yield lambda: f"{server.url}?grace=0&namespace=n{next(_namespaces)}"
+
+
+@contextlib.contextmanager
+def workers(target: str, count: int, make: Callable[[tenure.Coordinator], list[Any]]) -> Iterator[tenure.Coordinator]:
+    """Starts jobs on so many coordinators, each of which stands for a process. Gives a further one, which is no worker."""
+    with contextlib.ExitStack() as stack:
+        client, jobs = stack.enter_context(tenure.connect(target)), []
+        for _ in range(count):
+            jobs = make(stack.enter_context(tenure.connect(target)))
+            for job in jobs:
+                stack.enter_context(job)
+        eventually(lambda: len(client.jobs.state(jobs[-1].name).workers) == count, 60, "all workers have signed on")
+        yield client
+
+
+def add_idle_runs(coordinator: tenure.Coordinator, name: str, numbers: range) -> None:
+    """Store runs that are failed, due tomorrow or done, in equal parts, without executing them."""
+    job = definition_of(tenure.aio.job(coordinator, name)(lambda run: asyncio.sleep(0)))
+    remaining = iter(numbers)
+
+    async def add() -> None:
+        for number in remaining:
+            run, now = job.new_run(f"idle-{number}"), job.storage.now()
+            states.apply(run, states.claimed(run, Owner("nobody", 1), "nobody", 1, counts=True), now)
+            ends = (states.rejected(run, "no"), states.postponed(run, "later", now + 86_400), states.completed())
+            await job.storage.apply(run, ends[number % 3])
+
+    async def add_all() -> None:
+        await asyncio.gather(*(add() for _ in range(32)))
+
+    logging.disable(logging.ERROR)
+    try:
+        asyncio.run(add_all())
+    finally:
+        logging.disable(logging.NOTSET)

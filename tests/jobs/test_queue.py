@@ -1,0 +1,201 @@
+"""What it costs to find work, counted in requests and rows on real servers, and that notifications make commands prompt."""
+
+from __future__ import annotations
+
+import queue
+import statistics
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import Run
+from tenure.jobs.worker import dispatcher
+from tenure.testing import eventually
+from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
+
+# Longer than every poll of a worker but the one for delayed runs.
+WINDOW_S = 20.0
+
+
+@pytest.fixture(scope="module", params=["postgresql", "redis", "raft"])
+def targets(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], str]]:
+    with backend(request.param, tmp_path_factory.mktemp("queue")) as make:
+        yield make
+
+
+@pytest.fixture
+def target(targets: Callable[[], str]) -> str:
+    return targets()
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    """The tests on Raft share one group."""
+    return str(request.node.originalname[-60:].strip("_")) + str(request.node.callspec.indices.get("count", ""))
+
+
+@pytest.fixture
+def counts(monkeypatch: pytest.MonkeyPatch) -> Counts:
+    return Counts(monkeypatch)
+
+
+@pytest.fixture
+def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever happens then is the work of a notification."""
+    for constant in ("POLL_S", "ROSTER_S", "PROMOTE_S"):
+        monkeypatch.setattr(dispatcher, constant, 3600.0)
+
+
+def one_step(coordinator: tenure.Coordinator, name: str, do: Callable[[str], object], **options: Any) -> Any:
+    return tenure.job(coordinator, name, **options)(lambda run: run.step("call", lambda key: do(run.id), key_ttl=3600))
+
+
+@pytest.mark.parametrize(("count", "limit"), [(1, 10), pytest.param(50, 25, marks=pytest.mark.long)])
+@pytest.mark.shows("K18")
+def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, count: int, limit: int) -> None:
+    called: queue.SimpleQueue[str] = queue.SimpleQueue()
+    # A PostgreSQL server allows 100 connections, and each worker needs two of them.
+    with workers(target, count, lambda each: [one_step(each, name, called.put)]) as client:
+        job, costs = one_step(client, name, print), []
+        for number in range(9):
+            before = len(counts.sent)
+            job.submit(str(number))
+            assert called.get(timeout=20) == str(number)
+            counts.during(0.05 if count == 1 else 0.6)
+            costs.append(counts.sent[before:])
+        eventually(lambda: not list(client.jobs.runs(name)), 20, "all runs are done")
+    if count > 1:
+        # What fifty idle workers send anyway is the subject of another test.
+        costs = [[each for each in cost if not is_idle_traffic(each)] for cost in costs]
+    assert statistics.median(map(len, costs)) <= limit, [kinds(cost) for cost in costs]
+    assert called.empty()
+
+
+def is_idle_traffic(request: str) -> bool:
+    return request.endswith(("Refresh ", "job/queue/", "job/control/", "job/worker/", "job/later/", "root")) or any(
+        part in request for part in ("job/.worker/", "Session")
+    )
+
+
+@pytest.mark.long
+@pytest.mark.shows("K18")
+def test_idle_process_with_a_hundred_jobs_sends_two_requests_per_second(target: str, name: str, counts: Counts) -> None:
+    def hundred(coordinator: tenure.Coordinator) -> list[Any]:
+        return [one_step(coordinator, f"{name}{n}", print, cron="0 2 1 1 *" if n % 2 else None) for n in range(100)]
+
+    with workers(target, 2, hundred):
+        counts.during(8.0)
+        sent = counts.during(WINDOW_S)
+        threads = threading.active_count()
+    assert len(sent) / 2 / WINDOW_S <= 2, kinds(sent)
+    assert threads < 30
+
+
+@pytest.mark.long
+@pytest.mark.shows("K18")
+def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: str, counts: Counts) -> None:
+    may_end, begun = threading.Event(), []
+
+    def long_call(id: str) -> None:
+        begun.append(id)
+        may_end.wait()
+
+    with workers(target, 10, lambda each: [one_step(each, name, long_call, concurrency=8)]) as client:
+        try:
+            for number in range(40):
+                one_step(client, name, print).submit(str(number))
+            eventually(lambda: len(begun) == 40, 30, "all runs have begun")
+            counts.during(3.0)
+            sent = counts.during(WINDOW_S)
+        finally:
+            may_end.set()
+    assert len(sent) / 10 / WINDOW_S <= 2, kinds(sent)
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(7200)])])
+@pytest.mark.shows("K18")
+def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_runs(
+    target: str, name: str, counts: Counts, count: int
+) -> None:
+    def rows_for_a_new_run(id: str) -> int:
+        """It is submitted before the worker starts, so the worker has to find it by a listing."""
+        one_step(client, name, print).submit(id)
+        rows: queue.SimpleQueue[int] = queue.SimpleQueue()
+        before = counts.rows
+        with one_step(client, name, lambda _: rows.put(counts.rows - before)):
+            return rows.get(timeout=20)
+
+    with tenure.connect(target) as client:
+        add_idle_runs(client, name, range(100))
+        few = rows_for_a_new_run("first")
+        add_idle_runs(client, name, range(100, count))
+        assert rows_for_a_new_run("second") <= 2 * few
+
+
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.shows("K19")
+def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: str) -> None:
+    items: list[int] = []
+    requested: queue.SimpleQueue[object] = queue.SimpleQueue()
+
+    def jobs(coordinator: tenure.Coordinator) -> list[Any]:
+        def charge(run: Run, item: int) -> None:
+            run.step("charge", lambda key: items.append(item), key_ttl=3600)
+
+        endless = tenure.job(coordinator, name, each=lambda run, after: [(after or 0) + 1])(charge)
+        return [endless, tenure.scheduled(coordinator, f"{name}-yearly", cron="@yearly")(requested.put)]
+
+    with workers(target, 2, jobs) as client:
+        jobs(client)[0].submit("a")
+        eventually(lambda: items, 20, "the loop has begun")
+        client.jobs.pause(name)
+        eventually(lambda: client.jobs.run(name, "a").state == "ready", 20, "the loop has stopped")
+        paused_at = len(items)
+        client.jobs.resume(name)
+        eventually(lambda: len(items) > paused_at, 20, "the loop has continued")
+        client.jobs.cancel(name, "a")
+        cancelled_at = len(items)
+        client.jobs.run_now(f"{name}-yearly")
+        requested.get(timeout=20)
+    # One call may have had its intent written before the cancellation.
+    assert items == list(range(1, len(items) + 1))
+    assert len(items) <= cancelled_at + 1
+
+
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.shows("K18")
+def test_idle_worker_takes_the_share_of_a_worker_whose_slots_are_full(target: str, name: str) -> None:
+    may_end, done = threading.Event(), []
+
+    def call(id: str) -> None:
+        if id == "long":
+            may_end.wait()
+        done.append(id)
+
+    with workers(target, 2, lambda each: [one_step(each, name, call, concurrency=1)]) as client:
+        try:
+            for id in ("long", *map(str, range(20))):
+                one_step(client, name, print).submit(id)
+            eventually(lambda: len(done) == 20, 20, "the short runs are done")
+        finally:
+            may_end.set()
+    assert sorted(done) == sorted(["long", *map(str, range(20))])
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(targets: Callable[[], str], name: str) -> None:
+    target, done = targets(), []
+    with tenure.connect(target) as client:
+        job = tenure.job(client, name, concurrency=1)(lambda run: done.append(int(run.id)))
+        for number in range(300):
+            job.submit(str(number))
+        other = tenure.job(client, f"{name}z")(lambda run: done.append(-1))
+        other.submit("a")
+        with other:
+            eventually(lambda: done, 20, "the job behind the backlog has run")
+        with job:
+            eventually(lambda: len(done) == 301, 120, "the backlog is done")
+    assert done == [-1, *range(300)]
