@@ -22,6 +22,7 @@ from bench.delay import delayed
 from tenure.errors import LossReason
 from tenure.stores import Swap, lookup
 from tenure.stores.rules.bodies import NameBody, decode
+from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.records import WRITES_MAX
 from tenure.types import Extended, NotHeld
 from tests.stores.support_servers import Postgres, Redis
@@ -73,6 +74,16 @@ def stored(url: str) -> NameBody:
         return decode(NameBody, "n/job", store.read("n/job", 10.0).value)
 
 
+def expire_soon(coordinator: tenure.Coordinator) -> None:
+    """Shorten the stored leases of ``job``. A lease that was short from the start could be lost on a busy machine."""
+    backend: Any = coordinator._backend
+
+    def edit(draft: Draft[NameBody]) -> None:
+        draft.body.holders = tuple(each._replace(stamp=backend.documents.stamp(0.1)) for each in draft.body.holders)
+
+    backend.run(backend.task("expire", lambda _: backend._rules.names.change("job", edit), 20.0))
+
+
 def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the size of each batch from now on."""
     provider, sizes = lookup.find(url).provider, []
@@ -88,12 +99,14 @@ def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 def test_writer_that_is_killed_in_a_burst_leaves_little_to_settle(server: Any, url: str) -> None:
     with distant(server, url, 0.002) as far:
-        with writer(far, "burst", 2.0):
+        with writer(far, "burst", 600.0):
             pass
         (dead,) = stored(url).holders
         assert 0 < len(dead.writes) <= WRITES_MAX
-        with tenure.connect(far) as coordinator, held(coordinator, wait_time=10):
-            assert stored(url).unsettled == ()
+        with tenure.connect(far) as coordinator:
+            expire_soon(coordinator)
+            with held(coordinator, wait_time=10):
+                assert stored(url).unsettled == ()
 
 
 def test_burst_of_writes_finishes_and_keeps_the_lease(url: str) -> None:

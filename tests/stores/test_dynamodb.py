@@ -13,9 +13,17 @@ from tests.stores.support_providers import PASSWORD, ServerContract
 from tests.stores.support_servers import Server
 from tests.support_required import needs
 
-# One request at a time: moto's conditional writes are not atomic between threads.
-MOTO = """import sys, moto.server, werkzeug
-werkzeug.run_simple("127.0.0.1", int(sys.argv[1]), moto.server.create_backend_app("dynamodb"), threaded=False)"""
+# Requests are handled one at a time, because moto's conditional writes are not atomic between threads. They are received
+# in parallel, so that a client that is frozen in the middle of a request does not block the others.
+MOTO = """
+import io, sys, threading, moto.server, werkzeug
+app, lock = moto.server.create_backend_app("dynamodb"), threading.Lock()
+def serve(environ, start_response):
+    environ["wsgi.input"] = io.BytesIO(werkzeug.Request(environ).get_data())
+    with lock:
+        return app(environ, start_response)
+werkzeug.run_simple("127.0.0.1", int(sys.argv[1]), serve, threaded=True)
+"""
 
 
 class Moto(Server):
@@ -40,3 +48,9 @@ def server() -> Iterator[Moto]:
 class TestDynamodb(ServerContract):
     restarts = False
     gives_up_s = 5.0
+
+    def test_server_answers_while_another_client_is_frozen_in_a_request(self, server: Moto) -> None:
+        with socket.create_connection(("127.0.0.1", server.port)) as frozen:
+            frozen.sendall(b"POST / HTTP/1.1\r\nContent-Length: 10\r\n\r\n")
+            with self.opened(server.url) as store:
+                assert store.read("n/a", 10.0).value is None
