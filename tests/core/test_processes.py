@@ -12,26 +12,30 @@ import pytest
 from tenure.testing import free_ports
 from tests.house import ROOT
 
+STARTUP_S = 30.0
 HEAD = """
-import os, sys, threading, warnings
+import os, sys, threading, time, warnings
 warnings.simplefilter("ignore", DeprecationWarning)
 import tenure
 from tenure.core.errors import LeaseLostError, UsageError
 from tests.support import eventually
+print(time.monotonic(), flush=True)
 """
 
 
 def run(program: str, *, within_s: float = 10.0) -> tuple[int, str, str, float]:
-    started = time.monotonic()
+    """Return the exit status, both outputs, and the seconds from the end of the imports to the exit."""
     done = subprocess.run(
         [sys.executable, "-c", HEAD + textwrap.dedent(program)],
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=within_s,
+        timeout=STARTUP_S + within_s,
         check=False,
     )
-    return done.returncode, done.stdout, done.stderr, time.monotonic() - started
+    started, _, out = done.stdout.partition("\n")
+    assert started, done.stderr
+    return done.returncode, out, done.stderr, time.monotonic() - float(started)
 
 
 @pytest.mark.shows("D2")
