@@ -37,5 +37,5 @@ def bill(run: Run, tenant: str) -> None:
 
 
 coordinator = tenure.connect(sys.argv[1])
-options = tenure.JobOptions(lease_time=1, poll=0.05, backoff=(0.01, 0.1), accept_lost_writes=True)
-tenure.serve(coordinator, tenure.job(coordinator, directory.name, each=tenants, options=options)(bill))
+job = tenure.job(coordinator, directory.name, each=tenants, lease_time=1, backoff=(0.01, 0.1), accept_lost_writes=True)
+tenure.serve(coordinator, job(bill))

@@ -10,8 +10,9 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.jobs import Job, RunState
+from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.storage.access import Access
+from tenure.testing import FakeCoordinator
 
 QUICK: dict[str, Any] = {"backoff": (0, 0)}
 """Options for a job that retries immediately: ``tenure.job(coordinator, "job", **QUICK)``."""
@@ -39,6 +40,39 @@ class Service:
             self.effects[who] += 1
             self.by_key[key] = f"charge-{who}"
         return self.by_key[key]
+
+
+class Charges(Service):
+    """A step's ``do`` that charges one customer."""
+
+    def __call__(self, key: str) -> str:
+        return self.charge("ada", key)
+
+    def and_dies(self, key: str) -> None:
+        kill(self(key))
+
+
+def crash(job: Job, id: str = "a") -> None:
+    """Make an attempt that must end with ``kill``."""
+    with pytest.raises(Killed):
+        job.run(id)
+
+
+def frozen(fake: FakeCoordinator, meanwhile: Callable[[], object], then: Callable[[str], Any]) -> Callable[[str], Any]:
+    """A call in ``job.run("a")`` that freezes after the last check of the lease, and loses it, while ``meanwhile`` happens."""
+
+    def do(key: str) -> Any:
+        assert fake.lose("job/job/a") == 1
+        meanwhile()
+        return then(key)
+
+    return do
+
+
+def doubt_of(coordinator: tenure.Coordinator) -> Doubt:
+    doubt = only(coordinator).doubt
+    assert doubt is not None
+    return doubt
 
 
 def pages(items: Iterable[Any], size: int = 2) -> Callable[[Any, Any], list[Any]]:

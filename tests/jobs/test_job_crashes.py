@@ -1,23 +1,42 @@
-"""A crash, or a lost reply, before and after every write and every call of a job. None of them is left out."""
+"""A crash, or a lost answer, before and after every write and every call of a job."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 import tenure
-from tenure.core.records import Records
+from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Job, Run
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.job_storage import PENDING_S
+from tenure.jobs.sweep import sweep
+from tenure.jobs.worker import dispatcher
+from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, pages
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, entries, pages
+from tests.support import eventually
 
-KINDS = ("knows keys", "can be asked", "neither")
+KINDS = ("idempotent", "has a lookup", "neither")
+LOOP = [1, 2, 3]
+LONG = [pytest.mark.long, pytest.mark.timeout(1200)]
+
+
+def no_answer() -> BaseException:
+    return tenure.Indeterminate("no answer")
+
+
+def memory() -> tenure.Coordinator:
+    return tenure.connect(f"memory://{uuid4().hex}")
 
 
 class Faults:
@@ -27,22 +46,39 @@ class Faults:
         self.chosen: tuple[int, ...] = ()
         self.error: Callable[[], BaseException] = Killed
         self.passed = 0
-        for verb in ("put", "delete"):
-            monkeypatch.setattr(Records, verb, self.around(getattr(Records, verb)))
+        self._counting = True
+        real = Access._write
 
-    def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        def surrounded(*args: Any, **options: Any) -> Any:
-            self._pass()
-            result = function(*args, **options)
-            self._pass()
-            return result
+        async def write(storage: Access, write: Write) -> Any:
+            with self.around():
+                return await real(storage, write)
 
-        return surrounded
+        monkeypatch.setattr(Access, "_write", write)
+
+    @contextlib.contextmanager
+    def around(self) -> Iterator[None]:
+        self._pass()
+        try:
+            yield
+        except Exception:
+            # The answer can also get lost if it is a refusal.
+            self._pass()
+            raise
+        self._pass()
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        self._counting = False
+        try:
+            yield
+        finally:
+            self._counting = True
 
     def _pass(self) -> None:
-        self.passed += 1
-        if self.passed in self.chosen:
-            raise self.error()
+        if self._counting:
+            self.passed += 1
+            if self.passed in self.chosen:
+                raise self.error()
 
     def each(self, count: int, chosen: tuple[int, ...] = ()) -> Iterator[tuple[int, ...]]:
         """Every choice of ``count`` places. A later place lies in the recovery from the earlier one."""
@@ -60,102 +96,232 @@ def faults(monkeypatch: pytest.MonkeyPatch) -> Faults:
     return Faults(monkeypatch)
 
 
+def survived() -> contextlib.suppress:
+    return contextlib.suppress(Killed, tenure.Indeterminate)
+
+
 class Billing:
-    """A job, its service, and a person who answers each doubt truthfully."""
+    """A job, its service, and an operator who resolves each doubt truthfully."""
 
-    def __init__(self, coordinator: tenure.Coordinator, faults: Faults, kind: str, **job: Any) -> None:
-        self.coordinator, self.service, self.doubts = coordinator, Service(knows_keys=kind == "knows keys"), 0
-        self.results: set[str] = set()
+    def __init__(
+        self, coordinator: tenure.Coordinator, faults: Faults, kind: str, people: list[int], **options: Any
+    ) -> None:
+        self.coordinator, self.faults = coordinator, faults
+        self._kind, self._people = kind, people
+        self._service, self._doubts = Service(knows_keys=kind == "idempotent"), 0
+        self._results: set[str] = set()
         self._refuses = {2}
-        self._charge = faults.around(self._call)
-        self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "knows keys" else {}
-        if kind == "can be asked":
-            self._terms["lookup"] = self.service.by_key.get
-        self.job: Job = tenure.job(coordinator, "job", options=replace(QUICK, poll=0.001), **job)(self._bill)
+        self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "idempotent" else {}
+        if kind == "has a lookup":
+            self._terms["lookup"] = self._service.by_key.get
+        each = pages(people) if len(people) > 1 else None
+        self.job: Job = tenure.job(coordinator, "job", each=each, **QUICK, **options)(self._bill)
 
-    def _call(self, who: int, key: str) -> str:
-        if who in self._refuses:
-            # So an item is set aside in every case.
-            self._refuses.remove(who)
-            raise tenure.NotDone
-        return self.service.charge(who, key)
+    def _charge(self, who: int, key: str) -> str:
+        with self.faults.around():
+            if who in self._refuses:
+                # So every loop splits an item off.
+                self._refuses.remove(who)
+                raise tenure.NotDone
+            return self._service.charge(who, key)
 
     def _bill(self, run: Run, who: int = 1) -> None:
-        self.results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
+        self._results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
 
-    def finish(self, work: Callable[[list[str]], object]) -> None:
-        ids = ["night"]
+    def stored_runs(self) -> list[dict[str, Any]]:
+        """This does not depend on the queue, as ``coordinator.jobs.runs`` does."""
+        return [json.loads(record.value) for _, record in self.coordinator.records.list("job/run/")]
+
+    def submit(self) -> None:
+        """A submitter repeats a call that has failed. Here it does so only if the run does not exist, to leave the rest to the queue."""
+        while not self.stored_runs():
+            with survived():
+                self.job.submit("night")
+
+    def resolve_doubts(self) -> None:
+        for doubt in (run.doubt for run in self.coordinator.jobs.runs() if run.doubt):
+            self._doubts += 1
+            found = self._service.by_key.get(doubt.key)
+            self.coordinator.jobs.resolve("job", doubt.id, done=found is not None, result=found, token=doubt.token)
+
+    def is_finished(self) -> bool:
+        runs = self.stored_runs()
+        return bool(runs) and all(run.get("state") == "done" for run in runs)
+
+    def finish(self, work: Callable[[], object]) -> None:
         for _ in range(40):
-            with contextlib.suppress(Killed, tenure.Indeterminate):
-                work(ids)
-                runs = list(self.coordinator.jobs.runs())
-                if not runs:
+            with survived():
+                work()
+                if self.is_finished():
                     return
-                ids = [run.id for run in runs]
-                for doubt in (run.doubt for run in runs if run.doubt):
-                    self.doubts += 1
-                    found = self.service.by_key.get(doubt.key)
-                    self.coordinator.jobs.resolve(
-                        "job", doubt.id, done=found is not None, result=found, token=doubt.token
-                    )
-        raise AssertionError(f"unfinished: {list(self.coordinator.jobs.runs())}")
+                self.resolve_doubts()
+        raise AssertionError(f"unfinished after faults at {self.faults.chosen}: {self.stored_runs()}")
 
-    def check(self, people: list[int], kind: str, chosen: tuple[int, ...]) -> None:
-        assert self.service.effects == dict.fromkeys(people, 1), chosen
-        assert self.results == {f"charge-{who}" for who in people}, chosen
-        assert self.coordinator.jobs.twice() == [], chosen
-        assert kind != "knows keys" or not self.doubts, chosen
+    def finish_with_a_started_worker(self) -> None:
+        def is_finished() -> bool:
+            # The operator can lose a race with the worker.
+            with survived(), contextlib.suppress(tenure.UsageError):
+                self.resolve_doubts()
+            return self.is_finished()
+
+        with self.job:
+            eventually(is_finished, 30, f"the runs finish after faults at {self.faults.chosen}")
+
+    def check(self) -> None:
+        chosen = self.faults.chosen
+        assert self._service.effects == dict.fromkeys(self._people, 1), chosen
+        assert self._results == {f"charge-{who}" for who in self._people}, chosen
+        assert self.coordinator.jobs.duplicates() == [], chosen
+        assert self._kind != "idempotent" or not self._doubts, chosen
 
 
-def submitted(
-    backend: Callable[[], tenure.Coordinator], faults: Faults, count: int, kind: str, people: list[int]
+# The ways in which a run is executed, and recovered after a fault.
+
+
+def by_calls_of_run(billing: Billing) -> None:
+    def work() -> None:
+        for id in [run["id"] for run in billing.stored_runs()] or ["night"]:
+            billing.job.run(id)
+
+    billing.finish(work)
+
+
+def by_fresh_workers(billing: Billing) -> None:
+    """The workers know no id, so they find the runs through the queue or the schedule alone."""
+    fake, job = billing.coordinator, definition_of(billing.job)
+    assert isinstance(fake, FakeCoordinator)
+
+    def work() -> None:
+        fake.clock.advance(0)
+        with JobDriver(billing.job) as driver:
+            driver.advance(0)
+
+    billing.finish(work)
+    if entries(fake):
+        fake.clock.advance(PENDING_S + 1)
+        with billing.faults.suspended():
+            without_loop(sweep(job, job.storage))
+        assert entries(fake) == [], billing.faults.chosen
+
+
+def by_submit_and_fresh_workers(billing: Billing) -> None:
+    billing.submit()
+    by_fresh_workers(billing)
+
+
+def by_run_and_then_fresh_workers(billing: Billing) -> None:
+    with survived():
+        billing.job.run("night")
+    by_submit_and_fresh_workers(billing)
+
+
+def by_a_started_worker_after_the_crash(billing: Billing) -> None:
+    billing.submit()
+    doomed = InlineWorker(definition_of(billing.job).copy())
+    with survived():
+        without_loop(doomed.work())
+    doomed.stop()
+    with billing.faults.suspended():
+        billing.finish_with_a_started_worker()
+
+
+def by_a_started_worker(billing: Billing) -> None:
+    billing.submit()
+    billing.finish_with_a_started_worker()
+
+
+def count_cases(
+    backend: Callable[[], tenure.Coordinator],
+    faults: Faults,
+    way: Callable[[Billing], None],
+    kind: str,
+    people: list[int],
+    faults_per_case: int = 1,
+    **options: Any,
 ) -> int:
     cases = 0
-    for chosen in faults.each(count):
+    for _ in faults.each(faults_per_case):
         with backend() as coordinator:
-            billing = Billing(coordinator, faults, kind, each=pages(people) if len(people) > 1 else None)
-            billing.finish(lambda ids, job=billing.job: [job.run(id) for id in ids])  # type: ignore[misc]
-            billing.check(people, kind, chosen)
+            billing = Billing(coordinator, faults, kind, people, **options)
+            way(billing)
+            billing.check()
         cases += 1
     return cases
 
 
-@pytest.mark.parametrize(("backend", "kind"), [(tenure.local, "neither"), *((plain, kind) for kind in KINDS)])
+@pytest.mark.parametrize("error", [Killed, no_answer])
+@pytest.mark.parametrize(
+    ("backend", "kind"),
+    [
+        (plain, "idempotent"),
+        (memory, "has a lookup"),
+        (plain, "neither"),
+        pytest.param(tenure.local, "neither", marks=LONG),
+    ],
+)
 @pytest.mark.shows("K1")
-def test_crash_anywhere_in_a_loop_charges_everybody_once(faults: Faults, backend: Any, kind: str) -> None:
-    assert submitted(backend, faults, 1, kind, [1, 2, 3]) > 50
+def test_fault_anywhere_in_a_loop_charges_everybody_once(faults: Faults, error: Any, backend: Any, kind: str) -> None:
+    faults.error = error
+    assert count_cases(backend, faults, by_calls_of_run, kind, LOOP) > 45
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("error", [Killed, no_answer])
+@pytest.mark.parametrize("way", [by_submit_and_fresh_workers, pytest.param(by_run_and_then_fresh_workers, marks=LONG)])
+@pytest.mark.parametrize("kind", [*(pytest.param(kind, marks=LONG) for kind in KINDS[:2]), "neither"])
 @pytest.mark.shows("K1")
-def test_lost_reply_anywhere_in_a_loop_charges_everybody_once(faults: Faults, kind: str) -> None:
-    faults.error = lambda: tenure.Indeterminate("no reply")
-    assert submitted(plain, faults, 1, kind, [1, 2, 3]) > 50
+def test_fresh_worker_finishes_a_loop_through_the_queue_after_a_fault_anywhere(
+    faults: Faults, error: Any, way: Any, kind: str
+) -> None:
+    faults.error = error
+    assert count_cases(FakeCoordinator, faults, way, kind, LOOP) > 45
 
 
+@pytest.mark.parametrize(
+    ("backend", "people"),
+    [(memory, [1]), *(pytest.param(each, LOOP, marks=LONG) for each in (memory, plain, tenure.local))],
+)
 @pytest.mark.shows("K1")
-def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> None:
-    assert submitted(plain, faults, 2, "neither", [1]) > 150
+def test_started_worker_finishes_after_a_crash_anywhere(faults: Faults, backend: Any, people: list[int]) -> None:
+    assert count_cases(backend, faults, by_a_started_worker_after_the_crash, "neither", people) > 20
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("backend", [memory, tenure.local])
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_pair_of_crashes_in_a_loop_charges_everybody_once(faults: Faults, kind: str) -> None:
-    assert submitted(plain, faults, 2, kind, [1, 2, 3]) > 1000
+def test_started_worker_survives_a_lost_answer_anywhere(
+    faults: Faults, monkeypatch: pytest.MonkeyPatch, backend: Any, kind: str
+) -> None:
+    monkeypatch.setattr(dispatcher, "POLL_S", 0.1)
+    faults.error = no_answer
+    assert count_cases(backend, faults, by_a_started_worker, kind, LOOP, lease_time=3) > 45
 
 
-def test_crash_anywhere_around_a_scheduled_time_neither_loses_nor_repeats_it(faults: Faults) -> None:
-    cases = 0
-    for chosen in faults.each(1):
-        with FakeCoordinator() as coordinator:
-            faults.chosen = ()
-            billing = Billing(coordinator, faults, "knows keys", every=DAY)
-            JobDriver(billing.job)
-            faults.chosen, faults.passed = chosen, 0
-            # Nobody runs when the job's very first time comes.
-            coordinator.clock.advance(DAY)
-            billing.finish(lambda ids, job=billing.job: JobDriver(job).advance(0))  # type: ignore[misc]
-            billing.check([1], "knows keys", chosen)
-        cases += 1
-    assert cases > 20
+@pytest.mark.shows("K1")
+def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> None:
+    assert count_cases(plain, faults, by_calls_of_run, "neither", [1], 2) > 150
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(("backend", "way"), [(plain, by_calls_of_run), (FakeCoordinator, by_submit_and_fresh_workers)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_pair_of_crashes_in_a_loop_charges_everybody_once(
+    faults: Faults, backend: Any, way: Any, kind: str
+) -> None:
+    assert count_cases(backend, faults, way, kind, LOOP, 2) > 1000
+
+
+def by_the_schedule(billing: Billing) -> None:
+    assert isinstance(billing.coordinator, FakeCoordinator)
+    with billing.faults.suspended(), JobDriver(billing.job):
+        pass
+    # No worker is running when the job's very first time comes.
+    billing.coordinator.clock.advance(DAY)
+    by_fresh_workers(billing)
+
+
+@pytest.mark.parametrize("error", [Killed, no_answer])
+def test_fault_anywhere_around_a_scheduled_time_neither_loses_nor_repeats_it(faults: Faults, error: Any) -> None:
+    faults.error = error
+    assert count_cases(FakeCoordinator, faults, by_the_schedule, "idempotent", [1], every=DAY) > 20

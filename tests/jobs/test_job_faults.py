@@ -1,4 +1,4 @@
-"""What can go wrong around a step: freezes, expired keys, other versions, late answers, backups and full records."""
+"""What can go wrong around a step: freezes, expired keys, other versions, late resolutions and full records."""
 
 from __future__ import annotations
 
@@ -6,72 +6,53 @@ import contextlib
 import itertools
 import json
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 import tenure
-from tenure.core.records import Records
 from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
-from tenure.jobs import Doubt, Job, Run
+from tenure.jobs import Job, Run
+from tenure.jobs.decorators import definition_of
 from tenure.jobs.sweep import sweep
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, before_write, kill, only, pages, states, stepping
+from tests.jobs.support_jobs import (
+    DAY,
+    QUICK,
+    Charges,
+    before_write,
+    crash,
+    doubt_of,
+    frozen,
+    kill,
+    only,
+    pages,
+    states,
+    stepping,
+    stored_keys,
+)
 
 pytestmark = pytest.mark.fast
-
-LEASE = "job/job/a"
-
-
-def crash(job: Job, id: str = "a") -> None:
-    with pytest.raises(Killed):
-        job.run(id)
-
-
-def doubt_of(coordinator: tenure.Coordinator) -> Doubt:
-    doubt = only(coordinator).doubt
-    assert doubt is not None
-    return doubt
-
-
-def frozen(fake: FakeCoordinator, meanwhile: Callable[[], object], then: Callable[[str], Any]) -> Callable[[str], Any]:
-    """A call that freezes after the last check of the lease, until others have gone on."""
-
-    def do(key: str) -> Any:
-        assert fake.lose(LEASE) == 1
-        meanwhile()
-        return then(key)
-
-    return do
-
-
-class Charges(Service):
-    def __call__(self, key: str) -> str:
-        return self.charge("ada", key)
-
-    def and_dies(self, key: str) -> None:
-        kill(self(key))
 
 
 # Freezes.
 
 
 @pytest.mark.shows("K2")
-def test_frozen_sender_settles_the_doubt_that_a_lookup_could_not(tenure_fake: FakeCoordinator) -> None:
+def test_frozen_worker_resolves_the_doubt_that_a_lookup_could_not(tenure_fake: FakeCoordinator) -> None:
     charges, seen = Charges(), []
     successor = stepping(tenure_fake, charges, lookup=charges.by_key.get)
     stepping(tenure_fake, frozen(tenure_fake, lambda: seen.append(successor.run("a").state), charges)).run("a")
     assert (seen, only(tenure_fake).state) == (["in_doubt"], "ready")
     assert successor.run("a").state == "done"
-    assert (charges.effects, tenure_fake.jobs.twice()) == ({"ada": 1}, [])
+    assert (charges.effects, tenure_fake.jobs.duplicates()) == ({"ada": 1}, [])
 
 
 @pytest.mark.shows("K2")
-def test_sender_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
+def test_worker_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     successor = JobDriver(stepping(tenure_fake, charges, lookup=charges.by_key.get, repeat_after=60))
 
@@ -81,35 +62,40 @@ def test_sender_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_f
         successor.advance(2)
 
     stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
-    (listed,) = tenure_fake.jobs.twice("job")
+    (listed,) = tenure_fake.jobs.duplicates("job")
     assert (charges.effects, listed.id, listed.step, [listed.key]) == ({"ada": 2}, "a", "charge", list(charges.by_key))
 
 
-def test_sender_that_loses_its_lease_before_the_call_says_so_and_does_not_call(tenure_fake: FakeCoordinator) -> None:
+def test_worker_that_loses_its_lease_before_the_call_reports_that_it_did_not_call(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     sender = stepping(tenure_fake, kill)
-    sender._job.probe = lambda when, step: tenure_fake.lose(LEASE)
+    definition_of(sender).probe = lambda when, step: tenure_fake.lose("job/job/a")
     sender.run("a")
     assert stepping(tenure_fake, charges).run("a").state == "done"
     assert charges.effects == {"ada": 1}
 
 
-def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("times_out", [True, False])
+def test_call_that_was_resolved_as_not_done_is_listed_unless_it_certainly_had_no_effect(
+    tenure_fake: FakeCoordinator, times_out: bool
 ) -> None:
-    ids: list[str] = []
-    job = tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id))
-    sleeper, other = JobDriver(job), JobDriver(job)
+    charges = Charges()
+    successor = stepping(tenure_fake, charges)
 
-    def freeze() -> None:
-        tenure_fake.lose("job")
-        other.advance(500)
+    def meanwhile() -> None:
+        successor.run("a")
+        tenure_fake.jobs.resolve("job", "a", done=False)
+        assert successor.run("a").state == "done"
 
-    before_write(monkeypatch, lambda key, _: key.startswith("job/open/"), freeze)
-    sleeper.advance(10)
-    other.advance(10)
-    assert len(ids) == len(set(ids)) > 40
-    assert ids[0] not in [run.id for run in tenure_fake.jobs.runs("job", state="done")]
+    def fails(key: str) -> None:
+        if not times_out:
+            raise tenure.NotDone
+        charges(key)
+        raise TimeoutError
+
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, fails)).run("a")
+    assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.duplicates()) == 1 + times_out
+    assert [problem.kind for problem in tenure_fake.jobs.problems()] == ["duplicate"] * times_out
 
 
 # Keys that expire.
@@ -117,25 +103,23 @@ def test_frozen_scheduler_does_not_bring_back_a_forgotten_run(
 
 @pytest.mark.parametrize(("outage", "state"), [(89, "done"), (91, "in_doubt")])
 @pytest.mark.shows("K3")
-def test_call_is_repeated_only_while_its_key_ttl(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
+def test_call_is_repeated_only_while_its_key_is_valid(tenure_fake: FakeCoordinator, outage: int, state: str) -> None:
     charges = Charges(knows_keys=True)
     crash(stepping(tenure_fake, charges.and_dies, key_ttl=100))
     tenure_fake.clock.advance(outage)
-    # A longer life in a later release does not hold for the key that was sent.
+    # A longer key_ttl in a later release does not apply to the key that was sent.
     assert stepping(tenure_fake, charges, key_ttl=DAY).run("a").state == state
 
 
 @pytest.mark.shows("K3")
-def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fake: FakeCoordinator) -> None:
+def test_key_ttl_counts_from_the_first_call_through_all_backoffs(tenure_fake: FakeCoordinator) -> None:
     calls: list[float] = []
 
     def times_out(key: str) -> None:
         calls.append(tenure_fake.clock.now())
         raise TimeoutError
 
-    job = tenure.job(tenure_fake, "job", options=tenure.JobOptions(tries=50))(
-        lambda run: run.step("charge", times_out, key_ttl=100)
-    )
+    job = tenure.job(tenure_fake, "job", max_attempts=50)(lambda run: run.step("charge", times_out, key_ttl=100))
     with JobDriver(job) as driver:
         driver.run("a")
         driver.advance(3600)
@@ -150,7 +134,7 @@ def test_life_of_a_key_counts_from_the_first_call_through_all_backoffs(tenure_fa
 
 @pytest.mark.parametrize("repeated", [True, False])
 @pytest.mark.shows("K3")
-def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
+def test_worker_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
     tenure_fake: FakeCoordinator, repeated: bool
 ) -> None:
     charges = Charges()
@@ -163,24 +147,25 @@ def test_sender_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
 
     stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges), key_ttl=100).run("a")
     assert successor.run("a").state == "done"
-    assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.twice()) == 1 + repeated
+    assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.duplicates()) == 1 + repeated
 
 
 @pytest.mark.parametrize("text", ["x" * 400, "\N{BOMB}" * 400])
-def test_long_errors_of_many_tries_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
-    job = tenure.job(tenure_local, "job", options=replace(QUICK, tries=40))(lambda run: [""].index(text))
+def test_long_errors_of_many_attempts_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
+    job = tenure.job(tenure_local, "job", **QUICK, max_attempts=40)(lambda run: [""].index(text))
     assert [job.run("a").state for _ in range(40)][-1] == "failed"
-    assert len(tenure_local.records.get("job/open/job/a").value) < 6000  # type: ignore[union-attr]  # the run is open
+    assert len(tenure_local.records.get("job/run/job/a").value) < 6000  # type: ignore[union-attr]  # the run is open
 
 
-def test_tries_that_end_with_an_unknown_outcome_leave_a_doubt_and_a_small_record(
+def test_attempts_that_end_with_a_valid_key_fail_the_run_and_leave_a_small_record(
     coordinator: tenure.Coordinator,
 ) -> None:
     job = stepping(coordinator, lambda key: 1 / 0, key_ttl=math.inf)
-    assert [job.run("a").state for _ in range(10)] == ["waiting"] * 9 + ["in_doubt"]
-    stored = json.loads(coordinator.records.get("job/open/job/a").value)  # type: ignore[union-attr]  # the run is open
+    assert [job.run("a").state for _ in range(20)] == ["waiting"] * 19 + ["failed"]
+    stored = json.loads(coordinator.records.get("job/run/job/a").value)  # type: ignore[union-attr]  # the run is open
     assert len(stored.pop("failures")) == 10
-    assert len(json.dumps(stored)) < 900
+    assert len(stored.pop("traceback")) < 3000
+    assert len(json.dumps(stored)) < 1000
     coordinator.jobs.resolve("job", "a", done=True)
     assert job.run("a").state == "done"
 
@@ -195,10 +180,10 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
             raise OSError("500")
 
     job = stepping(coordinator, do, key_ttl=DAY)
-    assert [job.run("a").state for _ in range(10)][-1] == "in_doubt"
+    assert [job.run("a").state for _ in range(20)][-1] == "failed"
     coordinator.jobs.resolve("job", "a", done=False, new_key=True)
     assert job.run("a").state == "done"
-    assert (len(keys), len(set(keys))) == (11, 2)
+    assert (len(keys), len(set(keys))) == (21, 2)
 
 
 # Items.
@@ -207,10 +192,11 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
 @pytest.mark.shows("K4")
 def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator) -> None:
     done: list[int] = []
-    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), options=replace(QUICK, tries=3))(
+    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK, max_attempts=3)(
         lambda run, item: kill() if item == 2 else done.append(item)
     )
-    for _ in range(3):
+    # The first kill is blamed on the previous item, because this one has not been recorded yet.
+    for _ in range(4):
         crash(job)
     assert job.run("a").state == "done"
     assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
@@ -261,16 +247,18 @@ def test_submit_while_the_same_id_finishes_does_not_run_it_again(
 ) -> None:
     charges = Charges()
     job = stepping(coordinator, charges)
-    before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: job.run("a"))
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: job.run("a"))
     assert not job.submit("a")
     assert job.run("a").state == "done"
     assert (charges.effects, states(coordinator)) == ({"ada": 1}, {})
 
 
 @pytest.mark.shows("K6")
-def test_one_of_two_callers_at_once_submits(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_of_two_concurrent_callers_submits(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job, answers = stepping(coordinator, str), []
-    before_write(monkeypatch, lambda key, _: key == "job/open/job/a", lambda: answers.append(job.submit("a")))
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: answers.append(job.submit("a")))
     answers.append(job.submit("a"))
     assert answers == [True, False]
 
@@ -309,11 +297,11 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
-def test_rollback_also_hands_back_an_item_that_was_being_set_aside(
+def test_rollback_also_hands_back_an_item_that_was_being_split_off(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each = pages([1])
-    before_write(monkeypatch, lambda key, _: key == "job/open/job/a:1", kill)
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", kill)
     crash(tenure.job(coordinator, "job", each=each, version=2)(lambda run, item: 1 / 0))
     coordinator.jobs.retry("job", "a", version=1)
     tenure.job(coordinator, "job", each=each)(lambda run, item: None).run("a")
@@ -330,11 +318,11 @@ def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: 
     assert old.run("b").state == "done"
 
 
-# Answers.
+# Resolutions.
 
 
 @pytest.mark.shows("K11")
-def test_first_answer_stands_and_an_overruled_sender_lists_itself(tenure_fake: FakeCoordinator) -> None:
+def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
 
@@ -342,43 +330,46 @@ def test_first_answer_stands_and_an_overruled_sender_lists_itself(tenure_fake: F
         successor.run("a")
         tenure_fake.jobs.resolve("job", "a", done=False)
         tenure_fake.jobs.resolve("job", "a", done=False)
-        with pytest.raises(VersionConflictError, match="not done, from a person"):
+        with pytest.raises(VersionConflictError, match="not done, by the operator"):
             tenure_fake.jobs.resolve("job", "a", done=True)
         successor.run("a")
 
     stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
-    assert (charges.effects, len(tenure_fake.jobs.twice())) == ({"ada": 2}, 1)
+    assert (charges.effects, len(tenure_fake.jobs.duplicates())) == ({"ada": 2}, 1)
 
 
-def test_sender_that_answers_first_stops_a_person_and_a_repeat(tenure_fake: FakeCoordinator) -> None:
+def test_result_that_a_worker_reports_first_overrules_the_operator(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
-    stepping(tenure_fake, frozen(tenure_fake, lambda: successor.run("a"), charges)).run("a")
-    with pytest.raises(VersionConflictError, match="done, from a sender"):
+    # The worker dies after its report, so the operator still sees a run in doubt.
+    before_write(monkeypatch, lambda key, _: key.startswith("job/queue/") and bool(charges.effects), kill)
+    crash(stepping(tenure_fake, frozen(tenure_fake, lambda: successor.run("a"), charges)))
+    with pytest.raises(VersionConflictError, match="done, by the worker"):
         tenure_fake.jobs.resolve("job", "a", done=False)
     assert (successor.run("a").state, charges.effects) == ("done", {"ada": 1})
 
 
 @pytest.mark.shows("K11")
-def test_sender_that_answers_during_the_last_lookup_stops_the_repeat(
+def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crash(stepping(tenure_fake, kill))
-    put = Records.put
 
-    def sender_is_first(self: Records, key: str, value: bytes, **options: Any) -> Any:
-        if key.startswith("job/verdict/"):
-            put(self, key, b'{"format":1,"done":true,"by":"sender","at":0}')
-        return put(self, key, value, **options)
+    def worker_is_first(key: str, value: bytes) -> bool:
+        if key.startswith("job/resolution/"):
+            tenure_fake.records.put(key, b'{"format":2,"done":true,"by":"worker","at":0}')
+        return False
 
-    monkeypatch.setattr(Records, "put", sender_is_first)
+    before_write(monkeypatch, worker_is_first, print)
     assert stepping(tenure_fake, kill, lookup=lambda key: None, repeat_after=0).run("a").state == "done"
 
 
 @pytest.mark.shows("K11")
-def test_stale_answer_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
-    """On a backend where each name counts its own tokens, an item's own run meets the tokens of its loop again."""
-    job = tenure.job(coordinator, "job", each=pages([1]), options=QUICK)(
+def test_stale_resolution_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
+    """On a backend where each key counts its own versions, an item's own run must not reuse the tokens of its loop."""
+    job = tenure.job(coordinator, "job", each=pages([1]), **QUICK)(
         lambda run, item: run.step("charge", lambda key: 1 / 0)
     )
     job.run("a")
@@ -393,7 +384,7 @@ def test_stale_answer_does_not_settle_a_later_call(coordinator: tenure.Coordinat
         assert job.run("a:1").state == "waiting"
 
 
-def test_not_sent_settles_only_the_senders_own_call(tenure_fake: FakeCoordinator) -> None:
+def test_not_done_settles_only_the_call_that_raised_it(tenure_fake: FakeCoordinator) -> None:
     def refused(key: str) -> None:
         raise tenure.NotDone
 
@@ -416,19 +407,17 @@ def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator)
 # The store.
 
 
-def test_step_without_keys_is_refused_on_a_store_that_may_forget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_without_keys_is_refused_on_a_store_that_may_lose_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     with plain() as coordinator:
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
         assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
         assert stepping(coordinator, str, key_ttl=DAY).run("b").state == "done"
-        accepts = tenure.job(coordinator, "job", options=tenure.JobOptions(accept_lost_writes=True))(
-            lambda run: run.step("mail", str)
-        )
+        accepts = tenure.job(coordinator, "job", accept_lost_writes=True)(lambda run: run.step("mail", str))
         assert accepts.run("c").state == "done"
 
 
-def test_id_is_forgotten_after_keep_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([1]), options=replace(QUICK, keep=100))(
+def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages([1]), **QUICK, retention=100)(
         lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)
     )
     with JobDriver(job) as driver:
@@ -438,21 +427,20 @@ def test_id_is_forgotten_after_keep_unless_an_open_run_needs_it(tenure_fake: Fak
         assert not job.submit("b")
         tenure_fake.jobs.resolve("job", "a:1", done=True)
         tenure_fake.clock.advance(101)
-        without_loop(sweep(job._job))
+        without_loop(sweep(definition_of(job), definition_of(job).storage))
         assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
         driver.advance(0)
         driver.advance(110)
-    assert sorted(key for key, _ in tenure_fake.records.list("job/")) == [
-        "job/about/job",
-        "job/bell/job",
-        "job/swept/job",
-    ]
+    left = {key.split("/")[1] for key in stored_keys(tenure_fake, "job/")}
+    assert left <= {"about", "history", "notify", "swept", "worker"}
 
 
 def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> None:
-    later = tenure_fake.records.put("job/open/job/b", b'{"format":2}')
-    assert JobDriver(stepping(tenure_fake, str)).run("a").state == "done"
-    assert tenure_fake.records.get("job/open/job/b") == later
+    job = stepping(tenure_fake, str)
+    job.submit("b")
+    later = tenure_fake.records.put("job/run/job/b", b'{"format":3}')
+    assert JobDriver(job).run("a").state == "done"
+    assert tenure_fake.records.get("job/run/job/b") == later
 
 
 # Mistakes in the function.
@@ -487,7 +475,7 @@ async def _never(key: str) -> None:
 @pytest.mark.parametrize(
     ("function", "error"),
     [
-        (lambda run: [run.step("a", str), run.step("a", kill)], "asked for twice"),
+        (lambda run: [run.step("a", str), run.step("a", kill)], "reached twice"),
         (lambda run: run.step("a", lambda key: run.step("b", kill)), "during another step"),
         (lambda run: run.step("a", _never), "tenure.aio.job"),
         (lambda run: run.step("a", "charged"), "take the key"),
@@ -496,14 +484,14 @@ async def _never(key: str) -> None:
     ],
 )
 @pytest.mark.shows("K9")
-def test_mistake_in_the_function_fails_the_run_at_once(
+def test_mistake_in_the_function_fails_the_run_immediately(
     tenure_local: tenure.Coordinator, function: Any, error: str
 ) -> None:
     state = tenure.job(tenure_local, "job")(function).run("a")
     assert (state.state, error in str(state.error)) == ("failed", True)
 
 
-def test_function_cannot_swallow_the_end_of_a_try(tenure_local: tenure.Coordinator) -> None:
+def test_function_cannot_swallow_the_end_of_an_attempt(tenure_local: tenure.Coordinator) -> None:
     @tenure.job(tenure_local, "job")
     def job(run: Run) -> None:
         for name, do in (("charge", lambda key: 1 / 0), ("receipt", kill)):
@@ -513,10 +501,10 @@ def test_function_cannot_swallow_the_end_of_a_try(tenure_local: tenure.Coordinat
     assert job.run("a").error == "ZeroDivisionError: division by zero"
 
 
-# Times.
+# Schedules.
 
 
-def test_job_that_gets_times_later_does_not_catch_up_on_its_past(tenure_fake: FakeCoordinator) -> None:
+def test_job_that_gets_a_schedule_later_does_not_catch_up_on_its_past(tenure_fake: FakeCoordinator) -> None:
     ids: list[str] = []
     tenure.job(tenure_fake, "job")(print).run("a")
     tenure_fake.clock.advance(1000)
@@ -524,11 +512,10 @@ def test_job_that_gets_times_later_does_not_catch_up_on_its_past(tenure_fake: Fa
     assert len(ids) == 1
 
 
-def test_deleted_record_of_the_schedule_repeats_no_forgotten_run(tenure_fake: FakeCoordinator) -> None:
+def test_deleted_cursor_does_not_repeat_runs_that_were_deleted(tenure_fake: FakeCoordinator) -> None:
     ids: list[str] = []
-    driver = JobDriver(tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id)))
+    driver = JobDriver(tenure.job(tenure_fake, "job", every=10, catch_up="all")(lambda run: ids.append(run.id)))
     driver.advance(450)
-    with tenure.LeaderElector(tenure_fake).leading("job") as lease:
-        tenure_fake.records.delete("schedule:job", lease=lease)
+    assert tenure_fake.records.delete("job/cursor/job")
     driver.advance(30)
     assert len(ids) == len(set(ids)) > 45

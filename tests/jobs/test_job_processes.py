@@ -1,14 +1,14 @@
-"""Jobs among real things: processes that are killed and frozen, an outage, and PostgreSQL's row locks."""
+"""Jobs with real processes that are killed and frozen, with an outage, and with and PostgreSQL's row locks."""
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -36,8 +36,8 @@ class Workers:
         """The process that works on the run, once it has made some progress."""
         before = len(self.lines("mails"))
         eventually(lambda: len(self.lines("mails")) > before + 2, 30)
-        leader = coordinator.state(f"job/{self.directory.name}/a", consistent=True).leader
-        return next(process for process in self.running if leader and leader.node_id.endswith(f":{process.pid}"))
+        pid = _owner_pid(coordinator, self.directory.name)
+        return next(process for process in self.running if process.pid == pid)
 
     def add(self, *tenants: object) -> None:
         for tenant in tenants:
@@ -50,7 +50,7 @@ class Workers:
 
 @pytest.fixture
 def place(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Where the leases are kept: in a raft group, unless the test names a store's server."""
+    """Where the leases are kept: in a Raft group, unless the test names a store's server."""
     if (server := getattr(request, "param", None)) is None:
         yield request.getfixturevalue("tenure_group").endpoints
     else:
@@ -77,7 +77,7 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
     "place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True
 )
 @pytest.mark.shows("K17")
-def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_lost(
+def test_kills_a_freeze_and_changing_tenants_repeat_nothing_and_lose_nothing(
     operator: tenure.Coordinator, workers: Workers
 ) -> None:
     jobs, name = operator.jobs, workers.directory.name
@@ -85,13 +85,13 @@ def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_los
     (workers.directory / "tenants" / "a-0001").unlink()
     for _ in range(4):
         workers.start()
-    tenure.job(operator, name)(print).submit("a")
+    tenure.job(operator, name, each=print)(print).submit("a")
     for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
         workers.add(*range(turn * 40 + 2, turn * 40 + 42))
         holder = workers.holder(operator)
         holder.send_signal(number)
         if number == signal.SIGSTOP:
-            eventually(lambda holder=holder: _has_lost(operator, name, holder.pid), 30)  # type: ignore[misc]  # a lambda's default
+            eventually(lambda holder=holder: _owner_pid(operator, name) != holder.pid, 30)  # type: ignore[misc]  # a lambda's default
             holder.send_signal(signal.SIGCONT)
     workers.add("zz")
     eventually(lambda: set(states(operator, name).values()) <= {"in_doubt"}, 60)
@@ -106,32 +106,34 @@ def test_kills_a_freeze_and_changing_tenants_leave_nothing_twice_and_nothing_los
     assert Counter(line.split()[0] for line in workers.lines("mails")) == once
     # The service knows keys: it counts a tenant once for each key.
     assert Counter(line.split()[0] for line in set(workers.lines("charges"))) == once
-    assert jobs.twice(name) == []
+    assert jobs.duplicates(name) == []
 
 
-def _has_lost(coordinator: tenure.Coordinator, name: str, pid: int) -> bool:
-    leader = coordinator.state(f"job/{name}/a", consistent=True).leader
-    return leader is not None and not leader.node_id.endswith(f":{pid}")
+def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
+    """The process that has claimed the run last."""
+    record = coordinator.records.get(f"job/run/{name}/a")
+    assert record is not None
+    return int(json.loads(record.value)["node_id"].rpartition(":")[2])
 
 
 @pytest.mark.shows("K16")
-def test_term_ends_a_worker_after_its_present_item_and_leaves_no_doubt(
+def test_term_ends_a_worker_after_its_current_item_and_leaves_no_doubt(
     operator: tenure.Coordinator, workers: Workers
 ) -> None:
     name = workers.directory.name
     workers.add(*range(2000))
     workers.start()
-    tenure.job(operator, name)(print).submit("a")
+    tenure.job(operator, name, each=print)(print).submit("a")
     holder = workers.holder(operator)
     holder.terminate()
     assert holder.wait(20) == 0
     (run,) = operator.jobs.runs(name)
-    assert (run.state, run.tries) == ("ready", 0)
+    assert (run.state, run.attempts) == ("ready", 0)
     assert [workers.lines(kind)[-1].split()[0] for kind in ("charges", "mails")] == [run.after] * 2
 
 
 @pytest.mark.shows("K17")
-def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -> None:
+def test_worker_that_is_cut_off_begins_no_call_and_reports_its_result_later() -> None:
     service, inside, cut_off = Service(), threading.Event(), threading.Event()
 
     def charge(run: Run, item: int, key: str) -> str:
@@ -142,7 +144,7 @@ def test_worker_that_is_cut_off_begins_no_call_and_hands_in_its_result_later() -
         return service.charge(item, key)
 
     with FakeCoordinator(real_time=True, timeout=0.2) as coordinator:
-        job = tenure.job(coordinator, "job", each=pages([1, 2]), options=replace(QUICK, lease_time=0.5))(
+        job = tenure.job(coordinator, "job", each=pages([1, 2]), **QUICK, lease_time=0.5)(
             lambda run, item: run.step("charge", lambda key: charge(run, item, key))
         )
         with job:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -46,7 +45,9 @@ def test_step_without_await_fails_the_run(tenure_local: tenure.Coordinator) -> N
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="a task does not know whether it was cancelled")
 @pytest.mark.parametrize("in_step", [True, False])
-def test_cancellation_of_another_task_is_an_error_of_the_try(tenure_local: tenure.Coordinator, in_step: bool) -> None:
+def test_cancellation_of_another_task_is_an_error_of_the_attempt(
+    tenure_local: tenure.Coordinator, in_step: bool
+) -> None:
     async def waits_for_a_cancelled_task(key: str = "") -> None:
         other = asyncio.ensure_future(asyncio.Event().wait())
         other.cancel()
@@ -83,8 +84,8 @@ def test_cancelled_caller_ends_the_function_and_releases_the_run(tenure_local: t
     assert tenure_local.acquire("job/job/a", wait_time=20) is not None
 
 
-def test_run_that_fails_after_it_was_cancelled_needs_nobody(coordinator: tenure.Coordinator) -> None:
-    @tenure.job(coordinator, "job", options=tenure.JobOptions(tries=1))
+def test_run_that_fails_after_it_was_cancelled_stays_cancelled(coordinator: tenure.Coordinator) -> None:
+    @tenure.job(coordinator, "job", max_attempts=1)
     def job(run: Run) -> None:
         coordinator.jobs.cancel("job", "a")
         raise OSError
@@ -95,26 +96,29 @@ def test_run_that_fails_after_it_was_cancelled_needs_nobody(coordinator: tenure.
 def test_cancel_that_comes_too_late_says_so(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     job = stepping(coordinator, str)
     job.submit("a")
-    holder = coordinator.acquire("job/job/a")
-    assert holder is not None
-    before_write(monkeypatch, lambda key, _: key == "job/done/job/a", lambda: (holder.release(), job.run("a")))
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: job.run("a"))
     with pytest.raises(tenure.UsageError, match="is done"):
         coordinator.jobs.cancel("job", "a")
 
 
-def test_waiting_run_of_a_version_that_was_rolled_back_needs_a_person(tenure_fake: FakeCoordinator) -> None:
+def problems(fake: FakeCoordinator) -> list[str]:
+    return [problem.id for problem in fake.jobs.problems()]
+
+
+def test_waiting_run_of_a_version_that_was_rolled_back_is_a_problem(tenure_fake: FakeCoordinator) -> None:
     assert tenure.job(tenure_fake, "job", version=2)(lambda run: 1 / 0).run("a").state == "waiting"
     JobDriver(stepping(tenure_fake, str)).advance(2)
-    assert [run.id for run in tenure_fake.jobs.state("job").stuck] == ["a"]
+    assert problems(tenure_fake) == ["job:no_worker"]
 
 
-def test_run_that_a_removed_canary_leaves_behind_needs_a_person(tenure_fake: FakeCoordinator) -> None:
-    old = JobDriver(stepping(tenure_fake, str))
-    stepping(tenure_fake, str, version=2).submit("a")
-    old.advance(60)
-    assert not tenure_fake.jobs.state("job").stuck
-    old.advance(600)
-    assert [run.id for run in tenure_fake.jobs.state("job").stuck] == ["a"]
+def test_run_that_a_removed_canary_leaves_behind_is_a_problem(tenure_fake: FakeCoordinator) -> None:
+    old, new = JobDriver(stepping(tenure_fake, str)), stepping(tenure_fake, str, version=2)
+    with JobDriver(new):
+        new.submit("a")
+        old.advance(1)
+        assert problems(tenure_fake) == []
+    old.advance(1)
+    assert problems(tenure_fake) == ["job:no_worker"]
 
 
 def hours(fake: FakeCoordinator, ran: list[Any], hour: int | None) -> JobDriver:
@@ -127,8 +131,8 @@ def to_noon(fake: FakeCoordinator) -> float:
     return seconds
 
 
-@pytest.mark.parametrize("meanwhile", [2, None], ids=["other times", "no times"])
-def test_new_times_count_from_the_release_that_brings_them(tenure_fake: FakeCoordinator, meanwhile: int | None) -> None:
+@pytest.mark.parametrize("meanwhile", [2, None], ids=["another schedule", "no schedule"])
+def test_changed_schedule_counts_from_its_deployment(tenure_fake: FakeCoordinator, meanwhile: int | None) -> None:
     ran: list[int] = []
     tenure_fake.clock.advance(to_noon(tenure_fake))
     hours(tenure_fake, ran, 2).advance(DAY)
@@ -141,7 +145,7 @@ def test_new_times_count_from_the_release_that_brings_them(tenure_fake: FakeCoor
     assert ran[before:] == [3]
 
 
-def test_new_times_still_catch_up_if_an_old_one_was_missed(tenure_fake: FakeCoordinator) -> None:
+def test_changed_schedule_catches_up_if_a_time_of_the_old_one_was_missed(tenure_fake: FakeCoordinator) -> None:
     ran: list[int] = []
     tenure_fake.clock.advance(to_noon(tenure_fake))
     hours(tenure_fake, ran, 2).advance(DAY)
@@ -150,7 +154,7 @@ def test_new_times_still_catch_up_if_an_old_one_was_missed(tenure_fake: FakeCoor
     assert ran == [2, 1]
 
 
-def test_process_that_only_submits_does_not_change_the_times(tenure_fake: FakeCoordinator) -> None:
+def test_process_that_only_submits_does_not_change_the_schedule(tenure_fake: FakeCoordinator) -> None:
     ran: list[int] = []
     hours(tenure_fake, ran, 2)
     tenure.job(tenure_fake, "job")(lambda run: None).run("by hand")
@@ -159,8 +163,8 @@ def test_process_that_only_submits_does_not_change_the_times(tenure_fake: FakeCo
     assert ran == [2]
 
 
-def test_short_scripts_forget_old_runs(tenure_fake: FakeCoordinator) -> None:
+def test_short_scripts_delete_runs_after_their_retention(tenure_fake: FakeCoordinator) -> None:
     for id in "abc":
-        tenure.job(tenure_fake, "job", options=replace(QUICK, keep=100))(lambda run: None).run(id)
+        tenure.job(tenure_fake, "job", **QUICK, retention=100)(lambda run: None).run(id)
         tenure_fake.clock.advance(60)
     assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["b", "c"]

@@ -1,4 +1,4 @@
-"""Jobs at work: submitted and scheduled runs, loops, retries, resources, and the end of a process."""
+"""Jobs in normal operation: submitted and scheduled runs, loops, retries, resources, options and shutdown."""
 
 from __future__ import annotations
 
@@ -7,17 +7,15 @@ import gc
 import sys
 import threading
 import uuid
-from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
 
 import tenure
-from tenure.core.records import Records
 from tenure.jobs import AsyncRun, Run
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Service, only, pages, states
+from tests.jobs.support_jobs import DAY, QUICK, Service, before_write, entries, only, pages, states, stored_keys
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -29,13 +27,14 @@ def test_submitted_run_is_done_once_by_a_process_that_started_the_job(coordinato
     def charge(run: Run, who: str) -> None:
         run.step("charge", lambda key: service.charge(who, key))
 
-    submitter, first, second = (tenure.job(coordinator, "job", options=QUICK)(charge) for _ in range(3))
+    submitter, first, second = (tenure.job(coordinator, "job", **QUICK)(charge) for _ in range(3))
     people = [f"customer {number}@example.com" for number in range(30)]
     with first, second:
         assert all(submitter.submit(who, who) for who in people)
         eventually(lambda: not states(coordinator), 20)
         assert not submitter.submit(people[0], people[0])
     assert service.effects == dict.fromkeys(people, 1)
+    assert entries(coordinator) == []
     assert {uuid.UUID(key).version for key in service.by_key} == {5}
     assert sorted(run.id for run in coordinator.jobs.runs(state="done")) == sorted(people)
 
@@ -51,7 +50,7 @@ def test_scheduled_runs_follow_each_other_without_gap_or_overlap(coordinator: te
         times.append(run.due)
         alone.release()
 
-    first, second = (tenure.job(coordinator, "job", every=0.1, options=replace(QUICK, tries=1))(note) for _ in range(2))
+    first, second = (tenure.job(coordinator, "job", every=0.1, catch_up="all", max_attempts=1)(note) for _ in range(2))
     with first, second:
         eventually(lambda: len(times) >= 5, 20)
     assert sorted(times)[:3] == [min(times) + timedelta(seconds=0.1) * number for number in range(3)]
@@ -59,21 +58,21 @@ def test_scheduled_runs_follow_each_other_without_gap_or_overlap(coordinator: te
     assert "failed" not in states(coordinator).values()
 
 
-def test_item_with_one_step_takes_three_writes_of_one_small_record(
+def test_item_with_one_step_takes_two_writes_of_one_small_record(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[tuple[str, int]] = []
-    put = Records.put
 
-    def counted(self: Records, key: str, value: bytes, **options: Any) -> Any:
+    def note(key: str, value: bytes) -> bool:
         written.append((key, len(value)))
-        return put(self, key, value, **options)
+        return False
 
-    monkeypatch.setattr(Records, "put", counted)
-    job = tenure.job(coordinator, "job", each=pages(range(200), 50))(lambda run, item: run.step("charge", str))
+    before_write(monkeypatch, note, print)
+    job = tenure.job(coordinator, "job", each=pages(range(100), 30))(lambda run, item: run.step("charge", str))
     assert job.run("night").state == "done"
-    assert [key for key, _ in written].count("job/open/job/night") == 2 + 3 * 200
-    assert len(written) < 3 * 200 + 10
+    # The other three create, claim and finish the run.
+    assert [key for key, _ in written].count("job/run/job/night") == 2 * 100 + 3
+    assert len(written) < 2 * 100 + 10
     assert max(size for _, size in written) < 800
 
 
@@ -85,7 +84,7 @@ def test_loop_keeps_one_record_and_constant_memory(items: int) -> None:
     def work(run: Run, item: int) -> None:
         run.step("charge", str)
         if item in (100, items // 2, items):
-            keys.update(key for key, _ in coordinator.records.list("job/"))
+            keys.update(stored_keys(coordinator, "job/"))
             gc.collect()
             blocks.append(sys.getallocatedblocks())
 
@@ -93,14 +92,14 @@ def test_loop_keeps_one_record_and_constant_memory(items: int) -> None:
         job = tenure.job(coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100])(work)
         done = job.run("night")
     assert (done.state, done.after) == ("done", items)
-    assert keys == {"job/about/job", "job/bell/job", "job/open/job/night"}
+    assert sorted(key.split("/")[1] for key in keys) == ["about", "queue", "run"]
     assert max(blocks) - blocks[0] < 500
 
 
-def test_error_is_retried_until_the_tries_are_used_up_and_retry_begins_anew(coordinator: tenure.Coordinator) -> None:
+def test_run_fails_after_max_attempts_and_retry_resets_the_count(coordinator: tenure.Coordinator) -> None:
     calls: list[str] = []
 
-    @tenure.job(coordinator, "job", options=replace(QUICK, tries=3))
+    @tenure.job(coordinator, "job", **QUICK, max_attempts=3)
     def job(run: Run) -> None:
         run.step("first", calls.append)
         calls.append("outside")
@@ -110,13 +109,13 @@ def test_error_is_retried_until_the_tries_are_used_up_and_retry_begins_anew(coor
     with job:
         job.submit("a")
         eventually(lambda: only(coordinator).state == "failed", 20)
-        assert (only(coordinator).error, only(coordinator).tries) == ("OSError: no route", 3)
+        assert (only(coordinator).error, only(coordinator).attempts) == ("OSError: no route", 3)
         coordinator.jobs.retry("job", "a")
         eventually(lambda: not states(coordinator), 20)
     assert calls[1:] == ["outside"] * 4
 
 
-def test_item_that_fails_is_set_aside_with_its_keys_and_the_loop_goes_on(coordinator: tenure.Coordinator) -> None:
+def test_failed_item_is_split_off_with_its_keys_and_the_loop_continues(coordinator: tenure.Coordinator) -> None:
     service, keys = Service(), []
 
     def charge(item: int, key: str) -> str:
@@ -125,7 +124,7 @@ def test_item_that_fails_is_set_aside_with_its_keys_and_the_loop_goes_on(coordin
             raise tenure.NotDone("refused")
         return service.charge(item, key)
 
-    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), options=QUICK)(
+    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK)(
         lambda run, item: run.step("charge", lambda key: charge(item, key))
     )
     assert job.run("night").state == "done"
@@ -143,7 +142,7 @@ def test_loop_backs_off_after_ten_failures_in_a_row(coordinator: tenure.Coordina
 
 
 @pytest.mark.parametrize("page", [[2, 1], [1, 1], [1, "2"], [1.5], "ab"])
-def test_items_that_do_not_rise_fail_the_run(tenure_local: tenure.Coordinator, page: Any) -> None:
+def test_items_that_are_not_in_ascending_order_fail_the_run(tenure_local: tenure.Coordinator, page: Any) -> None:
     state = tenure.job(tenure_local, "job", each=lambda run, after: page)(lambda run, item: None).run("night")
     assert state.state == "failed"
     assert "each=" in str(state.error)
@@ -157,7 +156,7 @@ def test_jobs_that_share_a_resource_take_turns_with_rising_tokens(coordinator: t
         coordinator.records.get("anything")
         tokens.append(tenure.assert_leader("rows").token)
 
-    jobs = [tenure.job(coordinator, name, resources=["rows", name], options=QUICK)(write) for name in ("job", "other")]
+    jobs = [tenure.job(coordinator, name, resources=["rows", name], **QUICK)(write) for name in ("job", "other")]
     for job in jobs:
         for number in range(10):
             job.submit(str(number))
@@ -167,12 +166,12 @@ def test_jobs_that_share_a_resource_take_turns_with_rising_tokens(coordinator: t
     assert len(set(tokens)) == 20
 
 
-def test_close_stops_a_loop_after_its_present_item_and_leaves_no_doubt(coordinator: tenure.Coordinator) -> None:
-    service, inside, go_on = Service(), threading.Event(), threading.Event()
+def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinator: tenure.Coordinator) -> None:
+    service, inside, proceed = Service(), threading.Event(), threading.Event()
 
     def charge(item: int, key: str) -> str:
         inside.set()
-        assert go_on.wait(20)
+        assert proceed.wait(20)
         return service.charge(item, key)
 
     def bill(run: Run, item: int) -> None:
@@ -185,16 +184,16 @@ def test_close_stops_a_loop_after_its_present_item_and_leaves_no_doubt(coordinat
         assert inside.wait(20)
         assert only(coordinator).state == "running"
         job._stop_new_runs()
-        go_on.set()
+        proceed.set()
     left = only(coordinator)
-    assert (left.state, left.after, left.tries, service.effects) == ("ready", 1, 0, {1: 1, -1: 1})
+    assert (left.state, left.after, left.attempts, service.effects) == ("ready", 1, 0, {1: 1, -1: 1})
     assert successor.run("night").state == "done"
     assert set(service.effects.values()) == {1}
 
 
 @pytest.mark.parametrize(("verb", "state"), [("pause", "ready"), ("cancel", "cancelled")])
 def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, verb: str, state: str) -> None:
-    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], options=QUICK)
+    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], **QUICK)
     def endless(run: Run, item: int) -> None:
         if item == 3:
             coordinator.jobs.pause("job") if verb == "pause" else coordinator.jobs.cancel("job", "night")
@@ -218,7 +217,7 @@ def test_asyncio_job_makes_the_same_decisions(coordinator: tenure.Coordinator) -
     async def items(run: AsyncRun, after: int | None) -> list[int]:
         return pages([1, 2, 3])(run, after)
 
-    @tenure.aio.job(coordinator, "job", each=items, resources=["rows"], options=QUICK)
+    @tenure.aio.job(coordinator, "job", each=items, resources=["rows"], **QUICK)
     async def job(run: AsyncRun, item: int) -> None:
         assert (
             await run.step("charge", lambda key: charge("charge", item, key), key_ttl=DAY) == f"charge-{'charge', item}"
@@ -239,13 +238,13 @@ def test_asyncio_job_makes_the_same_decisions(coordinator: tenure.Coordinator) -
     assert list(service.effects.values()) == [1] * 6
 
 
-def test_asyncio_steps_side_by_side_fail_the_run(tenure_local: tenure.Coordinator) -> None:
+def test_concurrent_asyncio_steps_fail_the_run(tenure_local: tenure.Coordinator) -> None:
     @tenure.aio.job(tenure_local, "job")
     async def job(run: AsyncRun) -> None:
         await asyncio.gather(*(run.step(name, lambda key: asyncio.sleep(0)) for name in "ab"))
 
     state = asyncio.run(job.run("a"))
-    assert (state.state, state.error) == ("failed", "step 'b' began during another step: take one step after the other")
+    assert (state.state, state.error) == ("failed", "step 'b' began during another step: run steps one after the other")
 
 
 async def _coroutine(*_: object) -> None:
@@ -263,8 +262,10 @@ async def _coroutine(*_: object) -> None:
         lambda c: tenure.aio.job(c, "job")(only),  # type: ignore[arg-type]
         lambda c: tenure.job(c, "job")(print).submit(17),  # type: ignore[arg-type]
         lambda c: tenure.job(c, "job")(print).submit("a", object()),
-        lambda c: tenure.JobOptions(backoff=(5, 1)),
-        lambda c: tenure.JobOptions(tries=0),
+        lambda c: tenure.job(c, "job", backoff=(5, 1)),
+        lambda c: tenure.job(c, "job", max_attempts=0),
+        lambda c: tenure.job(c, "job", concurrency=0),
+        lambda c: tenure.job(c, "job", retention=0),
         lambda c: c.jobs.retry("job", "unknown"),
         lambda c: c.jobs.runs(state="stuck"),
     ],
@@ -272,3 +273,27 @@ async def _coroutine(*_: object) -> None:
 def test_bad_argument_is_refused(tenure_local: tenure.Coordinator, mistake: Any) -> None:
     with pytest.raises(tenure.UsageError):
         mistake(tenure_local)
+
+
+@pytest.mark.parametrize("decorator", [tenure.job, tenure.aio.job])
+@pytest.mark.parametrize(
+    ("removed", "hint"),
+    [
+        ("options", "keyword arguments"),
+        ("tries", "max_attempts="),
+        ("at_once", "concurrency="),
+        ("keep", "retention="),
+        ("poll", "workers are notified"),
+        ("retries", "max_attempts, resources"),
+    ],
+)
+def test_removed_option_names_its_replacement(
+    tenure_local: tenure.Coordinator, decorator: Any, removed: str, hint: str
+) -> None:
+    with pytest.raises(tenure.UsageError, match=f"no option {removed}=.*{hint}"):
+        decorator(tenure_local, "job", **{removed: 1})
+
+
+def test_removed_step_option_fails_the_run_and_names_its_replacement(tenure_local: tenure.Coordinator) -> None:
+    state = tenure.job(tenure_local, "job")(lambda run: run.step("charge", pytest.fail, key_lasts=DAY)).run("a")
+    assert (state.state, state.error) == ("failed", "step 'charge' has no option key_lasts=: use key_ttl=")
