@@ -168,3 +168,12 @@ def test_short_scripts_delete_runs_after_their_retention(tenure_fake: FakeCoordi
         tenure.job(tenure_fake, "job", **QUICK, retention=100)(lambda run: None).run(id)
         tenure_fake.clock.advance(60)
     assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["b", "c"]
+
+
+def test_idle_driver_costs_no_timers_while_the_clock_moves(tenure_fake: FakeCoordinator) -> None:
+    with JobDriver(stepping(tenure_fake, str)):
+        link = tenure_fake._raft.dispatcher.link
+        before = link._beats
+        tenure_fake.clock.advance(3600)
+        assert link._beats - before < 10
+        assert len(tenure_fake.jobs.state("job").workers) == 1

@@ -65,9 +65,11 @@ class Dispatcher(CallLoop, LinkOwner):
         held: the leases that this client holds. While it holds one, it looks for the raft leader.
         newest_number: the largest token or version that this client has seen.
         on_dial_failed: called after each failed attempt to connect.
+        pings_when_idle: whether it watches a working connection while it only holds leases.
     """
 
     listeners: Sequence[LinkListener]
+    pings_when_idle = True
 
     def __init__(self, env: Env, connector: Connector, hello: Hello) -> None:
         super().__init__(env)
@@ -369,7 +371,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self._env.call_soon(self.catch_up)
 
     def needs_link(self) -> bool:
-        return bool(self._live or self.held)
+        return bool(self._live or (self.held and (self.pings_when_idle or not self.link.leading)))
 
     def expects_answer(self) -> bool:
         return self._in_flight > 0

@@ -116,6 +116,8 @@ class FakeCoordinator(Coordinator):
                 role="admin",
                 shutdown=_Shutdown,
             )
+            # Its connection never falls silent, and moving the clock by a day would otherwise fire 300,000 timers.
+            client.dispatcher.pings_when_idle = real_time
             super().__init__(client)
             self._raft = client
         except BaseException:
