@@ -21,8 +21,6 @@ from tenure.testing._fake_coordinator import FakeCoordinator
 
 T = TypeVar("T")
 PLACES: Final = ("before", "after", "end")
-# A coordinator that holds a lease has several timers per second, so the driver gives its lease up before a longer wait.
-KEEP_LEASE_S: Final = 5.0
 
 
 class _Crashed(BaseException):
@@ -122,10 +120,7 @@ class JobDriver:
                 continue
             if (left := end - clock.now()) < 0.0005:
                 return
-            idle_s = min(left, WAIT_MAX_S, max(0.001, next_at - self._job.storage.now()))
-            if idle_s > KEEP_LEASE_S:
-                self._worker.stop()
-            clock.advance(idle_s)
+            clock.advance(min(left, WAIT_MAX_S, max(0.001, next_at - self._job.storage.now())))
 
     def _do(self, steps: Coroutine[Any, Any, T]) -> T:
         return without_loop(steps) if self._loop is None else self._loop.run_until_complete(steps)
