@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import math
 from collections import defaultdict
@@ -230,7 +231,7 @@ class Dispatcher:
         elif message.kind == "cancel":
             for claim in self._claims:
                 if (claim.run.job, claim.slot) == (message.job, message.name) and claim.token:
-                    self.spawn(self._guarded(claim.is_current(self.storage)))
+                    self._spawn_guarded(functools.partial(claim.is_current, self.storage))
         elif message.kind == "died":
             self.roster.died(message.name)
         elif message.kind == "workers":
@@ -300,6 +301,14 @@ class Dispatcher:
         finally:
             self._end()
 
+    def _spawn_guarded(self, work: Callable[[], Awaitable[object]]) -> asyncio.Task[Any]:
+        """The task calls ``work`` itself, so no coroutine is left unawaited if it is cancelled before it begins."""
+
+        async def guarded() -> None:
+            await self._guarded(work())
+
+        return self.spawn(guarded())
+
     async def _guarded(self, work: Awaitable[object], name: str = "") -> bool:
         try:
             await work
@@ -347,7 +356,7 @@ class Dispatcher:
         if task is not None and before != subject:
             task.cancel()
         if subject is not None and (task is None or task.done() or before != subject):
-            self._background[name] = (subject, self.spawn(self._guarded(work())))
+            self._background[name] = (subject, self._spawn_guarded(work))
         elif subject is None:
             self._background.pop(name, None)
 
