@@ -16,7 +16,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.sweep import sweep
+from tenure.jobs.sweep import promote, sweep
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (
@@ -26,6 +26,7 @@ from tests.jobs.support_jobs import (
     before_write,
     crash,
     doubt_of,
+    entries,
     frozen,
     kill,
     only,
@@ -440,7 +441,18 @@ def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> N
     job.submit("b")
     later = tenure_fake.records.put("job/run/job/b", b'{"format":3}')
     assert JobDriver(job).run("a").state == "done"
+    without_loop(sweep(definition_of(job), definition_of(job).storage))
     assert tenure_fake.records.get("job/run/job/b") == later
+    assert [problem.kind for problem in tenure_fake.jobs.problems()] == ["unreadable"]
+
+
+def test_delayed_run_of_a_later_release_does_not_keep_the_others_out_of_the_queue(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", backoff=(1000, 1000))(lambda run: 1 / 0)
+    assert [job.run(id).state for id in "ab"] == ["waiting"] * 2
+    tenure_fake.records.put("job/run/job/a", b'{"format":3}')
+    tenure_fake.clock.advance(1000)
+    without_loop(promote(definition_of(job).storage))
+    assert [key.split("/")[1] for key in entries(tenure_fake)] == ["later", "queue"]
 
 
 # Mistakes in the function.

@@ -13,6 +13,7 @@ from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.calls import call_for_each, call_function, call_schedule
 from tenure.jobs.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import Cursor, Owner, RunRecord
 from tenure.jobs.steps import apply_resolutions
@@ -68,7 +69,11 @@ async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str) ->
     """Make one attempt of the run that a queue entry points to, if it is free. Raises CoordinationError if that cannot be found out."""
     storage = job.storage
     await storage.refresh_controls(worker.controls_age_s)
-    run = await storage.load(job.name, run_slot)
+    try:
+        run = await storage.load(job.name, run_slot)
+    except Unreadable:
+        # It must not hold up the other runs. The health check reports it.
+        return Outcome("not_now")
     if run is None or run.entry != entry:
         return Outcome("taken" if await storage.drop_entry(entry, run) else "not_now")
     if (refusal := await why_not(job, worker, run)) is not None:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from tenure.core.errors import VersionConflictError
 from tenure.jobs import states
+from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import HISTORY_LENGTH, Cursor, RunRecord, Swept
 from tenure.jobs.storage import SOON_S, JobStorage, slot
@@ -121,7 +122,10 @@ async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str,
     """Delete the entries that no run names, and write those that are missing. Only crashes and lost writes leave either."""
     listed = {entry.key: entry.run.id for entry in await storage.open_entries(job.name)}
     for key in listed.keys() ^ named.keys():
-        run = await storage.peek(job.name, slot(listed.get(key) or named[key]))
+        try:
+            run = await storage.peek(job.name, slot(listed.get(key) or named[key]))
+        except Unreadable:
+            continue
         if run is not None and run.entry == key:
             if key not in listed:
                 await storage.write_entry(run)
@@ -136,7 +140,10 @@ async def promote(storage: JobStorage) -> None:
         for entry in entries:
             if (entry.run.wake_at or 0.0) > horizon:
                 continue
-            run = await storage.load(entry.run.job, slot(entry.run.id))
+            try:
+                run = await storage.load(entry.run.job, slot(entry.run.id))
+            except Unreadable:
+                continue
             if run is None or run.entry != entry.key:
                 await storage.drop_entry(entry.key, run)
             else:
