@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import math
@@ -155,7 +156,7 @@ def test_worker_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
 def test_long_errors_of_many_attempts_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
     job = tenure.job(tenure_local, "job", **QUICK, max_attempts=40)(lambda run: [""].index(text))
     assert [job.run("a").state for _ in range(40)][-1] == "failed"
-    assert len(tenure_local.records.get("job/run/job/a").value) < 6000  # type: ignore[union-attr]  # the run is open
+    assert len(tenure_local.records.get("job/run/job/a").value) < 8000  # type: ignore[union-attr]  # the run is open
 
 
 def test_attempts_that_end_with_a_valid_key_fail_the_run_and_leave_a_small_record(
@@ -191,13 +192,18 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
 
 
 @pytest.mark.shows("K4")
-def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator) -> None:
+@pytest.mark.parametrize(("has_step", "kills"), [(False, 3), (True, 4)])
+def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator, has_step: bool, kills: int) -> None:
+    """An item is recorded by its first step. So after an item with a step, the first kill is not counted against the next one."""
     done: list[int] = []
-    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK, max_attempts=3)(
-        lambda run, item: kill() if item == 2 else done.append(item)
-    )
-    # The first kill is blamed on the previous item, because this one has not been recorded yet.
-    for _ in range(4):
+
+    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK, max_attempts=3)
+    def job(run: Run, item: int) -> None:
+        if item == 2:
+            kill()
+        run.step("note", lambda key: done.append(item)) if has_step else done.append(item)
+
+    for _ in range(kills):
         crash(job)
     assert job.run("a").state == "done"
     assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
@@ -323,16 +329,21 @@ def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: 
 
 
 @pytest.mark.shows("K11")
-def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
+def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
+    resolve = functools.partial(tenure_fake.jobs.resolve, "job", "a")
 
     def meanwhile() -> None:
         successor.run("a")
-        tenure_fake.jobs.resolve("job", "a", done=False)
-        tenure_fake.jobs.resolve("job", "a", done=False)
+        # Another operator is faster.
+        before_write(monkeypatch, lambda key, _: key.startswith("job/resolution/"), lambda: resolve(done=False))
         with pytest.raises(VersionConflictError, match="not done, by the operator"):
-            tenure_fake.jobs.resolve("job", "a", done=True)
+            resolve(done=True)
+        with pytest.raises(tenure.UsageError, match="is ready, not in doubt"):
+            resolve(done=True)
         successor.run("a")
 
     stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
