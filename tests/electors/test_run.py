@@ -13,7 +13,7 @@ import pytest
 
 from tenure.core.values import Outcome
 from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tests.electors.stub_coordinator import StubLost, lost_run
 
 pytestmark = pytest.mark.fast
@@ -34,8 +34,8 @@ class Stub:
             self.lost.set()
 
 
-def begun(lease: Stub | None = None) -> Run[Any]:
-    run: Run[Any] = Run("job")
+def begun(lease: Stub | None = None) -> ElectorRun[Any]:
+    run: ElectorRun[Any] = ElectorRun("job")
     granted: Any = lease or Stub()
     run.granted(granted)
     assert run.may_begin()
@@ -44,7 +44,7 @@ def begun(lease: Stub | None = None) -> Run[Any]:
 
 @pytest.mark.shows("rule 1")
 def test_an_action_begins_once_and_only_after_the_grant() -> None:
-    run: Run[int] = Run("job")
+    run: ElectorRun[int] = ElectorRun("job")
     assert not run.may_begin()
     lease: Any = Stub()
     run.granted(lease)
@@ -83,7 +83,7 @@ def test_what_is_no_exception_never_becomes_a_result(error: BaseException) -> No
 @pytest.mark.shows("rule 5")
 def test_the_callers_cancellation_wins_over_every_ending() -> None:
     mine = ValueError("mine")
-    endings: list[Callable[[Run[Any]], None]] = [
+    endings: list[Callable[[ElectorRun[Any]], None]] = [
         lambda run: run.completed(1),
         lambda run: run.failed(mine),
         lambda run: None,

@@ -6,7 +6,7 @@ import functools
 
 from tenure.cluster.client import replies
 from tenure.cluster.client.election.candidates import EncodedCandidate
-from tenure.cluster.client.election.registrations import Registration, Registrations
+from tenure.cluster.client.election.registrations import CandidateRegistration, Registrations
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, VerbRequest
 from tenure.cluster.client.replies import Reply
@@ -14,7 +14,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.candidates import Candidacy
 
 
-def _drop(dispatcher: Dispatcher, registrations: Registrations, registration: Registration) -> None:
+def _drop(dispatcher: Dispatcher, registrations: Registrations, registration: CandidateRegistration) -> None:
     # A forked child has only a copy of its parent's candidacy.
     if not dispatcher.forked:
         dispatcher.post(registrations.drop, registration)

@@ -36,7 +36,7 @@ OVERTAKEN_MAX: Final = 3
 _REFUSALS: Final = (Status.NOT_HELD, Status.VERSION_DIFFERS, Status.NOT_YOUR_TURN)
 
 
-class Claim(NamedTuple):
+class ElectRequest(NamedTuple):
     """See ELECT in docs/protocol.md."""
 
     revision: int
@@ -55,7 +55,7 @@ class ClaimRequest(AcquireRequest):
         sessions: Sessions,
         registrations: Registrations,
         spec: arguments.AcquireSpec,
-        claim: Claim,
+        claim: ElectRequest,
         timeout_s: float,
     ) -> None:
         super().__init__(sessions, spec, timeout_s)
@@ -78,7 +78,7 @@ class ClaimRequest(AcquireRequest):
             super().on_reply(reply, base)
 
 
-class Pause:
+class ElectionPause:
     """A pause. It ends early when the client closes, and at an event of the name.
 
     Args:
@@ -223,7 +223,7 @@ class ElectedAcquire:
         place = place_in(self._strategy, look.view, self._node_id)
         if place is None:
             return None
-        claim = Claim(look.view.revision, len(look.view), place, self._claim_ms)
+        claim = ElectRequest(look.view.revision, len(look.view), place, self._claim_ms)
         return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._patience_s())
 
     def refused(self, reply: Reply) -> None:
@@ -252,7 +252,11 @@ class ElectedAcquire:
         # Cluster time has steps of a millisecond: an earlier look would find the same.
         return None if left_s <= 0 else min(left_s, max(0.001, self._hint_s))
 
-    def pause(self) -> Pause | None:
+    def pause(self) -> ElectionPause | None:
         """What to wait for before the next look, or None: see ``_pause_s``."""
         pause_s = self._pause_s()
-        return None if pause_s is None else Pause(self._dispatcher, pause_s, self._spec.names[0], self._watch_after)
+        return (
+            None
+            if pause_s is None
+            else ElectionPause(self._dispatcher, pause_s, self._spec.names[0], self._watch_after)
+        )

@@ -25,7 +25,7 @@ class RegisterRequest(Request):
 
     background = True
 
-    def __init__(self, registration: Registration) -> None:
+    def __init__(self, registration: CandidateRegistration) -> None:
         self._registration = registration
 
     def operation(self, now: float) -> Sequence[Any]:
@@ -48,7 +48,7 @@ class RefreshRequest(Request):
 
     background = True
 
-    def __init__(self, group: RenewalGroup, registrations: Sequence[Registration]) -> None:
+    def __init__(self, group: RenewalGroup, registrations: Sequence[CandidateRegistration]) -> None:
         self._group = group
         self._registrations = registrations
 
@@ -99,7 +99,7 @@ class UnregisterRequest(Request):
             del self._leaving[self._key]
 
 
-class Registration:
+class CandidateRegistration:
     """One registration of this process. On the I/O thread. ``users``: how many candidacies need it."""
 
     def __init__(self, dispatcher: Dispatcher, group: RenewalGroup, name: bytes, encoded: EncodedCandidate) -> None:
@@ -156,7 +156,7 @@ class RenewalGroup:
 
     def __init__(self, dispatcher: Dispatcher, node_id: bytes, ttl_ms: int) -> None:
         self._dispatcher = dispatcher
-        self._registrations: dict[Registration, None] = {}
+        self._registrations: dict[CandidateRegistration, None] = {}
         self._refreshing: set[RefreshRequest] = set()
         self._timer: Timer | None = None
         self._due = 0.0
@@ -166,14 +166,14 @@ class RenewalGroup:
     def next_due(self) -> float:
         return self._dispatcher.clock() + self.ttl_ms / 1000 / BEATS_PER_TTL
 
-    def add(self, registration: Registration) -> None:
+    def add(self, registration: CandidateRegistration) -> None:
         if not self._registrations:
             self._due = self.next_due()
         self._registrations[registration] = None
         if self._timer is None:
             self.arm()
 
-    def remove(self, registration: Registration) -> bool:
+    def remove(self, registration: CandidateRegistration) -> bool:
         """Return whether the registration was in the group."""
         found = self._registrations.pop(registration, registration) is None
         if not self._registrations:
@@ -211,14 +211,14 @@ class Registrations(LinkListener):
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._all: dict[tuple[bytes, bytes], Registration] = {}
+        self._all: dict[tuple[bytes, bytes], CandidateRegistration] = {}
         self._groups: dict[tuple[bytes, int], RenewalGroup] = {}
         self._leaving: dict[tuple[bytes, bytes], UnregisterRequest] = {}
 
     def __len__(self) -> int:
         return len(self._all)
 
-    def join(self, name: bytes, encoded: EncodedCandidate, ttl_ms: int) -> Registration:
+    def join(self, name: bytes, encoded: EncodedCandidate, ttl_ms: int) -> CandidateRegistration:
         """Add a user, who is about to register the candidate. A request that ends an earlier registration must not end this one."""
         key = (name, encoded.node_id)
         leaving = self._leaving.pop(key, None)
@@ -229,14 +229,14 @@ class Registrations(LinkListener):
             group = self._groups[encoded.node_id, ttl_ms] = RenewalGroup(self._dispatcher, encoded.node_id, ttl_ms)
         registration = self._all.get(key)
         if registration is None:
-            registration = self._all[key] = Registration(self._dispatcher, group, name, encoded)
+            registration = self._all[key] = CandidateRegistration(self._dispatcher, group, name, encoded)
         elif registration.group is not group and registration.group.remove(registration):
             group.add(registration)
         registration.group, registration.encoded = group, encoded
         registration.users += 1
         return registration
 
-    def drop(self, registration: Registration) -> None:
+    def drop(self, registration: CandidateRegistration) -> None:
         """Remove a user. The last one ends the registration."""
         registration.users -= 1
         if registration.users == 0 and not registration.ended:
@@ -268,7 +268,7 @@ class Registrations(LinkListener):
         for registration in list(self._all.values()):
             self._end(registration)
 
-    def _end(self, registration: Registration) -> None:
+    def _end(self, registration: CandidateRegistration) -> None:
         registration.end()
         key = (registration.name, registration.encoded.node_id)
         del self._all[key]

@@ -22,7 +22,7 @@ from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async
 from tenure.electors.cancellation import LossFuture, give_back, keep_private, until_done
 from tenure.electors.options import ElectionOptions
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncState
 from tenure.observe.listeners import ElectionListener
 
@@ -78,7 +78,7 @@ class AsyncLeaderLatch(AsyncState):
         # The lease of the running callback.
         self._calling: AsyncLease | None = None
         # The current or most recent period of leadership.
-        self._run: Run[None] = Run("")
+        self._run: ElectorRun[None] = ElectorRun("")
 
     def for_tenant(self, tenant_id: str) -> AsyncLeaderLatch:
         """Return a latch for one tenant's names. See ``LeaderElector.for_tenant``. Raises UsageError once this latch is started."""
@@ -255,7 +255,7 @@ class AsyncLeaderLatch(AsyncState):
         pause_s = PAUSE_S
         try:
             while not self._closing:
-                run: Run[None] = Run(stored, self._listeners)
+                run: ElectorRun[None] = ElectorRun(stored, self._listeners)
                 try:
                     lease = await self._granted(stored, closed)
                 except UsageError as error:
@@ -305,7 +305,7 @@ class AsyncLeaderLatch(AsyncState):
             arguments.node_id(request["node_id"])
         return {**request, "wait_time": WAIT_S, "auto_extend": True}
 
-    async def _hold(self, run: Run[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
+    async def _hold(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
         self._run = run
         run.granted(lease)
         try:
@@ -322,7 +322,7 @@ class AsyncLeaderLatch(AsyncState):
         if run.given_up is not None:
             raise run.given_up
 
-    async def _lead(self, run: Run[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
+    async def _lead(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
         alarm = LossFuture(lease)
         context.push(lease)
         self._lease = lease

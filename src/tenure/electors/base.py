@@ -16,7 +16,7 @@ from tenure.core.runtime.env import boot_clock
 from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 
 AnyCoordinator = Coordinator | AsyncCoordinator
@@ -109,9 +109,9 @@ class ElectorBase:
         arguments.name(full_name, "the tenant's full name")
         return full_name
 
-    def _new_run(self, name: str) -> Run[Any]:
+    def _new_run(self, name: str) -> ElectorRun[Any]:
         """Begin the record of a run. Raises UsageError for a bad name."""
-        return Run(self._full_name(name), self._listeners)
+        return ElectorRun(self._full_name(name), self._listeners)
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
         """Return what acquires the name for blocking code: a ``partial``, which is no Python frame. See ``elector._run``."""

@@ -17,7 +17,7 @@ from tenure.electors import context
 from tenure.electors.base import BlockingGroupState, BlockingState, holder_of
 from tenure.electors.callables import check_returned, check_sync
 from tenure.electors.results import RunResult
-from tenure.electors.run import HOLDER_TIMEOUT_S, Run, lost_error, not_granted
+from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun, lost_error, not_granted
 
 log = logging.getLogger(__name__)
 
@@ -112,9 +112,11 @@ class LeaderElector(LeadingMixin):
             # The run was skipped anyway. The holder is only shown to people.
             return None
 
-    def _run(self, name: str, action: Callable[..., T], args: tuple[object, ...], kwargs: dict[str, object]) -> Run[T]:
+    def _run(
+        self, name: str, action: Callable[..., T], args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> ElectorRun[T]:
         check_sync(action)
-        run: Run[T] = self._new_run(name)
+        run: ElectorRun[T] = self._new_run(name)
         granted: list[Lease | None] = []
         # Ctrl-C may raise between any two instructions. ``extend`` itself stores the grant, with no Python instruction between the
         # coordinator's return and the list. The release stands in two nested ``finally`` blocks: one interrupt cuts short only one.
@@ -162,7 +164,7 @@ class Leading(Generic[L]):
     def __init__(self, elector: LeadingMixin, name: str, optional: bool) -> None:
         self._elector = elector
         self._optional = optional
-        self._run: Run[None] = elector._new_run(name)
+        self._run: ElectorRun[None] = elector._new_run(name)
         self._granted: list[Lease | None] = []
         # After an interrupt before the first instruction of ``__exit__``, only the end of this object can still release.
         self._last_chance = weakref.finalize(self, _abandon, self._run, self._granted)
@@ -206,7 +208,7 @@ class Leading(Generic[L]):
             self._run.value()
 
 
-def _abandon(run: Run[None], granted: list[Lease | None]) -> None:
+def _abandon(run: ElectorRun[None], granted: list[Lease | None]) -> None:
     """The block was left without ``__exit__``."""
     lease = granted[0] if granted else None
     if lease is not None and not run.released:
@@ -214,7 +216,7 @@ def _abandon(run: Run[None], granted: list[Lease | None]) -> None:
         lease.release_soon(run.outcome())
 
 
-def _release(run: Run[T], granted: list[Lease | None]) -> None:
+def _release(run: ElectorRun[T], granted: list[Lease | None]) -> None:
     """Release what was granted, once. Called twice in a row: the second call makes up for an interrupt of the first."""
     lease = granted[0] if granted else None
     if lease is None or run.released:

@@ -18,10 +18,10 @@ from tenure.core.errors import CoordinationError
 from tenure.core.lease import AsyncLease
 from tenure.electors import context
 from tenure.electors.base import holder_of
-from tenure.electors.run import HOLDER_TIMEOUT_S, Run
+from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun
 
 Acquire = Callable[[str], Awaitable[AsyncLease | None]]
-Work = Callable[[Run[Any], AsyncLease], Coroutine[Any, Any, None]]
+Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ _LOST = "the lease was lost"
 _GIVING_UP = (asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 
 
-async def lead(run: Run[Any], acquire: Acquire, work: Work, *, cancels: bool) -> None:
+async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: bool) -> None:
     """Acquire, work, release, in this order, for every form that does not run in its caller's thread.
 
     Args:
@@ -58,7 +58,7 @@ async def lead(run: Run[Any], acquire: Acquire, work: Work, *, cancels: bool) ->
         await give_back(run, lease)
 
 
-async def _work(run: Run[Any], lease: AsyncLease, work: Work, cancels: bool) -> None:
+async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bool) -> None:
     context.push(lease)
     try:
         task = asyncio.get_running_loop().create_task(work(run, lease), name=f"tenure {run.name}")
@@ -72,7 +72,7 @@ async def _work(run: Run[Any], lease: AsyncLease, work: Work, cancels: bool) -> 
         raise
 
 
-async def find_holder(run: Run[Any], aio: AsyncCoordinator) -> None:
+async def find_holder(run: ElectorRun[Any], aio: AsyncCoordinator) -> None:
     """Ask who holds the name of a skipped run."""
     try:
         run.holder = holder_of(await aio.state(run.name, timeout=HOLDER_TIMEOUT_S))
@@ -142,7 +142,7 @@ async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
     return given_up
 
 
-async def attend(run: Run[Any], lease: AsyncLease, task: asyncio.Task[None], *, cancels: bool) -> None:
+async def attend(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None], *, cancels: bool) -> None:
     """Wait until the work has ended, and report how.
 
     The caller's cancellation is passed on to the work and kept in ``run.given_up``. It does not end the wait (rules 4 and 5).
@@ -183,7 +183,7 @@ async def attend(run: Run[Any], lease: AsyncLease, task: asyncio.Task[None], *, 
         run.failed(error)
 
 
-async def give_back(run: Run[Any], lease: AsyncLease) -> None:
+async def give_back(run: ElectorRun[Any], lease: AsyncLease) -> None:
     """Release once, and wait for it. A cancellation meanwhile is kept in ``run.given_up`` and raised later (rule 5)."""
     if run.released:
         return
@@ -202,7 +202,7 @@ async def give_back(run: Run[Any], lease: AsyncLease) -> None:
         log.warning("release.unconfirmed name=%s token=%d error=%s", run.name, lease.token, error)
 
 
-def _leave(run: Run[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
+def _leave(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
     """The caller's coroutine is being closed and cannot wait: cancel the work, and release when it has ended."""
     run.released = True
     if task.get_loop().is_closed():
@@ -229,7 +229,7 @@ class LossFuture:
 class BodyCancel:
     """Cancels the task of an ``async with`` body if the lease is lost, and tells afterwards whose cancellation ended the body."""
 
-    def __init__(self, run: Run[Any]) -> None:
+    def __init__(self, run: ElectorRun[Any]) -> None:
         task = asyncio.current_task()
         if task is None:
             raise RuntimeError("async with needs a task to run in")

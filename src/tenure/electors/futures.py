@@ -19,7 +19,7 @@ from tenure.electors.callables import check_sync, not_a_future
 from tenure.electors.cancellation import call_loop, find_holder, lead
 from tenure.electors.context import under_blocking_lease
 from tenure.electors.results import RunResult
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tenure.electors.thread_future import ThreadFuture
 
 log = logging.getLogger(__name__)
@@ -32,20 +32,20 @@ R = TypeVar("R")
 class BackgroundMixin(LeadingMixin):
     """The part of the future and the thread electors that starts a run and returns its future."""
 
-    async def _work(self, run: Run[Any], lease: AsyncLease, call: partial[Any]) -> None:
+    async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
         """Run the action if the run may begin, wait for its end whatever happens, and report it. Called in a child task."""
         raise AssertionError("a form without work")
 
     def _begin(
-        self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False
+        self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False
     ) -> ThreadFuture[R]:
         """Start a run in a copy of the caller's context.
 
         Args:
-            ending: makes the future's value: ``Run.value`` or ``Run.result``.
+            ending: makes the future's value: ``ElectorRun.value`` or ``ElectorRun.result``.
             holder: find out who holds a name that was not granted.
         """
-        run: Run[T] = self._new_run(name)
+        run: ElectorRun[T] = self._new_run(name)
         acquire = partial(self._aio.acquire, **self._request())
         refusal: list[BaseException] = []
 
@@ -103,16 +103,16 @@ class FutureLeaderElector(BackgroundMixin):
             UsageError: a bad name or action. Nothing was started.
         """
         check_sync(action)
-        return self._begin(name, partial(action, *args, **kwargs), Run[T].value)
+        return self._begin(name, partial(action, *args, **kwargs), ElectorRun[T].value)
 
     def run_if_leader_result(
         self, name: str, action: Callable[P, Future[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Future[RunResult[T]]:
         """Do the same as ``run_if_leader``, with a future of ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
         check_sync(action)
-        return self._begin(name, partial(action, *args, **kwargs), Run[T].result, holder=True)
+        return self._begin(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
-    async def _work(self, run: Run[Any], lease: AsyncLease, call: partial[Any]) -> None:
+    async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
         within = under_blocking_lease(lease)
         inner: list[Future[Any]] = []
 
@@ -134,7 +134,7 @@ class FutureLeaderElector(BackgroundMixin):
             await _follow(run, inner[0], cancelled=cancelled)
 
 
-async def _follow(run: Run[Any], inner: Future[Any], *, cancelled: bool) -> None:
+async def _follow(run: ElectorRun[Any], inner: Future[Any], *, cancelled: bool) -> None:
     """Wait until the work's future is done. A cancellation of this task cancels that future, and the wait goes on."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()

@@ -31,7 +31,7 @@ OUTAGE: Final = (Unavailable, Indeterminate)
 HOLDER_TIMEOUT_S: Final = 1.0
 
 
-class Run(Generic[T]):
+class ElectorRun(Generic[T]):
     """The record of one run, from before its grant to after its release. One form writes it, on one thread.
 
     Args:

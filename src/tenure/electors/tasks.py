@@ -15,7 +15,7 @@ from tenure.electors.base import ElectorBase, GroupBase
 from tenure.electors.callables import check_async, not_awaitable
 from tenure.electors.cancellation import BodyCancel, find_holder, give_back, lead
 from tenure.electors.results import RunResult
-from tenure.electors.run import Run, not_granted
+from tenure.electors.run import ElectorRun, not_granted
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -93,11 +93,11 @@ class AsyncLeaderElector(AsyncState):
 
     async def _run(
         self, name: str, action: Callable[..., Awaitable[T]], args: tuple[object, ...], kwargs: dict[str, object]
-    ) -> Run[T]:
+    ) -> ElectorRun[T]:
         check_async(action)
-        run: Run[T] = self._new_run(name)
+        run: ElectorRun[T] = self._new_run(name)
 
-        async def work(run: Run[T], lease: AsyncLease) -> None:
+        async def work(run: ElectorRun[T], lease: AsyncLease) -> None:
             # If the child task is cancelled before its first step, the action never begins.
             if run.may_begin():
                 awaitable = action(*args, **kwargs)
@@ -124,7 +124,7 @@ class AsyncLeading(Generic[L]):
     def __init__(self, elector: AsyncLeaderElector, name: str, optional: bool) -> None:
         self._elector = elector
         self._optional = optional
-        self._run: Run[None] = elector._new_run(name)
+        self._run: ElectorRun[None] = elector._new_run(name)
         self._entered = False
         self._lease: AsyncLease | None = None
         self._cancel: BodyCancel | None = None

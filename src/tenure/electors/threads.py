@@ -20,7 +20,7 @@ from tenure.electors.context import under_blocking_lease
 from tenure.electors.futures import BackgroundMixin
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import RunResult
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tenure.electors.thread_future import ThreadFuture
 from tenure.observe.listeners import ElectionListener
 
@@ -90,16 +90,16 @@ class ThreadLeaderElector(BackgroundMixin):
         Raises:
             UsageError: a bad name or action, or the elector is closed. Nothing was started.
         """
-        return self._run(name, partial(action, *args, **kwargs), Run[T].value)
+        return self._run(name, partial(action, *args, **kwargs), ElectorRun[T].value)
 
     def run_if_leader_result(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> ThreadFuture[RunResult[T]]:
         """Do the same as ``run_if_leader``, with a future of ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
-        return self._run(name, partial(action, *args, **kwargs), Run[T].result, holder=True)
+        return self._run(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
     def _run(
-        self, name: str, call: partial[Any], ending: Callable[[Run[T]], R], *, holder: bool = False
+        self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False
     ) -> ThreadFuture[R]:
         check_sync(call)
         runs = self._runs
@@ -113,7 +113,7 @@ class ThreadLeaderElector(BackgroundMixin):
             background().stop_waiting([future])
         return future
 
-    async def _work(self, run: Run[Any], lease: AsyncLease, call: partial[Any]) -> None:
+    async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
         within = under_blocking_lease(lease)
 
         def work() -> None:

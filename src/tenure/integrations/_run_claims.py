@@ -18,7 +18,7 @@ TIMEOUT_S: Final = 1.0
 
 
 @dataclass(frozen=True)
-class Claim:
+class DueClaim:
     """What this process may do with a job that is due.
 
     Attributes:
@@ -44,12 +44,12 @@ class RunClaims:
         self._name = name
         self._shared = f"{name}/stored/"
         # By key: claims that may be written, and whose runs were not handed out.
-        self._unused: dict[str, Claim] = {}
+        self._unused: dict[str, DueClaim] = {}
         self._writing = threading.Lock()
 
     def claim(
         self, job: Any, store: str, now: datetime, lease: Lease, added: float | None, *, paused: bool = False
-    ) -> Claim:
+    ) -> DueClaim:
         """Claim the due runs of a job. Raises CoordinationError if the record may not have been written.
 
         Args:
@@ -72,7 +72,7 @@ class RunClaims:
                     following = job.trigger.get_next_fire_time(datetime.fromtimestamp(last, found.tzinfo), now)
                     job.next_run_time = following and max(following, found, key=datetime.timestamp)
             times = job._get_run_times(now)
-            claim = Claim(key, lease.token, found, job.next_run_time, times[-1:] if job.coalesce else times, before)
+            claim = DueClaim(key, lease.token, found, job.next_run_time, times[-1:] if job.coalesce else times, before)
             if times:
                 if paused:
                     claim = replace(claim, first=job.trigger.get_next_fire_time(times[-1], now), times=[])
@@ -84,7 +84,7 @@ class RunClaims:
                 )
         return claim
 
-    def use(self, claim: Claim) -> bool:
+    def use(self, claim: DueClaim) -> bool:
         """Whether the claim's runs may be handed out. True at most once, and not after ``give_back``."""
         return self._unused.pop(claim.key, None) is claim
 
@@ -104,7 +104,7 @@ class RunClaims:
                 # This process may lead again. The copy cannot be used, because the write may have been applied.
                 self._unused[key] = replace(claim)
 
-    def forget(self, claim: Claim, lease: Lease) -> None:
+    def forget(self, claim: DueClaim, lease: Lease) -> None:
         """Delete the record of a job that is gone. One that stays after an error does no harm."""
         with suppress(CoordinationError):
             self._write(claim.key, None, lease)

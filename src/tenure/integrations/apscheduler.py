@@ -27,7 +27,7 @@ from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
-from tenure.integrations._run_claims import TIMEOUT_S, Claim, RunClaims, copy_of
+from tenure.integrations._run_claims import TIMEOUT_S, DueClaim, RunClaims, copy_of
 
 with extra("apscheduler"):
     from apscheduler import events
@@ -54,7 +54,7 @@ LOOK_S: Final = 0.02
 SWEEP_S: Final = 600.0
 
 # Gets a job, the alias of its store, the time and the lease. None: the job waits for the next round.
-Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], Claim | None]
+Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], DueClaim | None]
 
 
 class _LeaderMixin(BaseScheduler):
@@ -238,12 +238,12 @@ class _LeaderMixin(BaseScheduler):
             pass
         self._listing.finish(lease)
 
-    def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> Claim:
+    def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> DueClaim:
         added = self._added.get((alias, job.id), math.inf) if self._in_memory(alias) else None
         paused = self._is_listed(job, alias) and self._listing.paused(_listed(alias, job.id))
         return self._claims.claim(job, alias, now, lease, added, paused=paused)
 
-    def _forget(self, claim: Claim, lease: Lease) -> None:
+    def _forget(self, claim: DueClaim, lease: Lease) -> None:
         self._claims.forget(claim, lease)
 
     def _process_jobs(self) -> float | None:
@@ -389,7 +389,7 @@ def _listed(alias: str, job_id: str) -> str:
     return job_id if alias == "default" else f"{alias}:{job_id}"
 
 
-def _times_of(claim: Claim, now: datetime) -> list[datetime]:
+def _times_of(claim: DueClaim, now: datetime) -> list[datetime]:
     return claim.times
 
 
@@ -454,7 +454,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         # Jobs may occupy all threads of the loop's own pool.
         return futures.ThreadPoolExecutor(1, "tenure-apscheduler")
 
-    def _forget(self, claim: Claim, lease: Lease) -> None:
+    def _forget(self, claim: DueClaim, lease: Lease) -> None:
         self._claim_thread.submit(super()._forget, claim, lease)
 
     def _run_now(self, job: Any) -> None:
@@ -462,7 +462,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
 
     def _claim_all(self) -> tuple[Lease | None, Claimer]:
         lease, now = self._stand(), datetime.now(self.timezone)
-        claims: dict[tuple[str, str], Claim] = {}
+        claims: dict[tuple[str, str], DueClaim] = {}
         errors: list[Exception] = []
         for alias, store in self._jobstores.copy().items():
             try:
@@ -476,7 +476,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
             except Exception as error:
                 errors.append(error)
 
-        def prepared(job: Any, alias: str, now: datetime, lease: Lease) -> Claim | None:
+        def prepared(job: Any, alias: str, now: datetime, lease: Lease) -> DueClaim | None:
             if errors and (alias, job.id) not in claims:
                 raise errors[0]
             return claims.get((alias, job.id))

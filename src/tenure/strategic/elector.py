@@ -20,7 +20,7 @@ from tenure.core.values import WORKER_VERSION
 from tenure.electors.base import AnyCoordinator, ElectorBase
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.options import ElectionOptions, require_one_leader
-from tenure.electors.run import Run
+from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncLeaderElector
 from tenure.observe.listeners import ElectionListener
 from tenure.strategic.strategies import FifoStrategy
@@ -152,7 +152,7 @@ class CandidateMixin(ElectorBase):
     def _current_node_id(self) -> str:
         return self.node_id
 
-    def _new_run(self, name: str) -> Run[Any]:
+    def _new_run(self, name: str) -> ElectorRun[Any]:
         run = super()._new_run(name)
         run.elective = True
         return run
