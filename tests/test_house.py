@@ -165,9 +165,11 @@ def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> Non
     def assigns(node: ast.AST) -> bool:
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("replace", "dataclasses.replace"):
             return any(keyword.arg in guarded for keyword in node.keywords)
-        return isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in guarded
+        stored = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in guarded
+        return stored and ast.unparse(node) not in counters_of_a_worker
 
     guarded = ("state", "attempts", "attempt")
+    counters_of_a_worker = ("self.attempts", "served.attempts")
     assigning = {
         name
         for name in files("src/tenure")

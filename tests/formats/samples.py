@@ -28,7 +28,6 @@ from tenure.cluster.storage import journal_format, open_storage
 from tenure.core import arguments
 from tenure.core import limits as argument_limits
 from tenure.core.candidates import CandidateInfo
-from tenure.core.jobs.schedules import Control, RunLog, control_key, log_key
 from tenure.core.values import Outcome
 from tenure.recipes.migration import record_key, record_value
 from tests.net.test_handshake import shake
@@ -142,10 +141,7 @@ def raft() -> Samples:
 
 
 def own_records() -> Samples:
-    yield "keys", [log_key("job"), control_key("job"), record_key("job")]
-    first = RunLog().begin(1_000, 1_000, 2_000, "host:1", 3).end(4_000, "completed")
-    yield "runs of a schedule", first.begin(5_000, 5_000, 6_000, "host:2", 7).encode()
-    yield "control of a schedule", Control(True, 1_000, 2).encode()
+    yield "keys", [record_key("job")]
     yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})
     yield "candidate", encoded(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info

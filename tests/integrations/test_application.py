@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -75,6 +76,18 @@ def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, mo
         ran.clear()
         during_lifespan(jobs, lambda: len(ran) >= 6)
         assert ran == expected
+
+
+@pytest.mark.parametrize("kind", ["job", "scheduled"])
+@pytest.mark.parametrize("framework", ["starlette", "flask", "django"])
+def test_decorator_takes_the_keywords_of_the_plain_one(framework: str, kind: str) -> None:
+    pytest.importorskip(framework)
+    module = pytest.importorskip(f"tenure.integrations.{framework}")
+    decorator = getattr(module if framework == "django" else module.Tenure(), kind)
+    _coordinator, *expected = inspect.signature(getattr(tenure, kind)).parameters.values()
+    assert list(inspect.signature(decorator).parameters.values()) == expected
+    with pytest.raises(tenure.UsageError, match="no option options="):
+        decorator("a", options=None)
 
 
 def test_job_can_be_run_and_driven_after_a_lifespan() -> None:

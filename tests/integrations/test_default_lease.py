@@ -53,9 +53,14 @@ def test_default_lease_is_shared_and_renewed(way: str, tenure_fake: FakeCoordina
         leases.append(tenure.assert_leader())
         may_end.wait()
 
+    def leads() -> bool:
+        # A schedule follows the coordinator's clock.
+        tenure_fake.clock.advance(0.1)
+        return bool(leases)
+
     with WAYS[way](tenure_fake, work):
         try:
-            eventually(lambda: leases, 20.0, "it leads")
+            eventually(leads, 20.0, "it leads")
             tenure_fake.clock.advance(3 * RENEWED_LEASE_S)
             assert (leases[0].lease_time, leases[0].confidence) == (RENEWED_LEASE_S, "held")
         finally:

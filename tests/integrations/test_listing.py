@@ -1,0 +1,84 @@
+"""The entries of another scheduler in the list of jobs. A plain list stands for the scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+import tenure
+from tenure.integrations import _listing
+from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tests.support import eventually
+
+
+class Beat:
+    def __init__(self, coordinator: tenure.Coordinator) -> None:
+        self.jobs, self.sent = coordinator.jobs, list[int]()
+        self.entries = [SchedulerEntry("report", "daily", None, lambda: self.sent.append(1))]
+        self.polls = 0
+        self.listing = SchedulerListing(coordinator, "celery", "beat", self._entries, usual=True)
+
+    def _entries(self, listed: list[str]) -> list[SchedulerEntry]:
+        self.polls += 1
+        return list(self.entries)
+
+    def settle(self) -> None:
+        """Wait until a whole poll has begun and ended."""
+        goal = self.polls + 2
+        eventually(lambda: self.listing.changed() or self.polls >= goal, 20)  # type: ignore[func-returns-value]
+
+
+@pytest.fixture
+def beat(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beat]:
+    monkeypatch.setattr(_listing, "LOOK_S", 0.01)
+    made = Beat(tenure_local)
+    with tenure_local.acquire("beat", auto_extend=True) or pytest.fail("not granted") as lease:
+        made.listing.lead(lease)
+        made.settle()
+        yield made
+        made.listing.finish()
+
+
+def test_request_from_before_a_loss_of_writes_is_skipped_and_a_later_one_is_followed(beat: Beat) -> None:
+    entry = beat.entries[0]
+    beat.entries[0] = entry._replace(run=None)
+    beat.settle()
+    beat.jobs.run_now("report")
+    beat.jobs.declare_restore()
+    # This writes the record with the request again, after the loss.
+    beat.jobs.pause("report")
+    beat.entries[0] = entry
+    beat.settle()
+    state = beat.jobs.state("report")
+    assert (beat.sent, state.requested, [each.reason for each in state.skipped]) == ([], False, ["lost_writes"])
+    beat.jobs.run_now("report")
+    beat.settle()
+    assert beat.sent == [1]
+
+
+def test_entry_that_comes_back_keeps_its_pause_but_does_not_repeat_a_request(beat: Beat) -> None:
+    beat.jobs.pause("report")
+    beat.jobs.run_now("report")
+    beat.settle()
+    entry = beat.entries.pop()
+    beat.settle()
+    assert beat.jobs.names() == []
+    beat.entries.append(entry)
+    beat.settle()
+    assert (beat.sent, beat.jobs.state("report").paused) == ([1], True)
+
+
+def test_failures_are_a_problem_without_passwords_until_a_task_is_sent(beat: Beat) -> None:
+    times = [datetime.now(timezone.utc) - timedelta(seconds=ago) for ago in (3, 2, 1)]
+    for time in times[:2]:
+        beat.listing.note("report", time, time, OSError("redis://user:secret@broker is down"), "sent")
+    beat.settle()
+    assert [each.message for each in beat.jobs.problems()] == [
+        "The last 2 runs failed: OSError: redis://user:***@broker is down"
+    ]
+    beat.listing.note("report", times[2], times[2], None, "sent")
+    beat.settle()
+    assert beat.jobs.problems() == []
+    assert [run.outcome for run in beat.jobs.state("report").runs] == ["sent", "failed", "failed"]
