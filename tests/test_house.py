@@ -88,7 +88,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     ),
     "pathlib": ("src/tenure/cli/", TESTING),
     "urllib": ("src/tenure/stores/", "src/tenure/integrations/django/"),
-    "http": ("src/tenure/cli/group/demo_service.py", "src/tenure/cli/group/demo_worker.py"),
+    "http": ("src/tenure/cli/demo/service.py", "src/tenure/cli/demo/worker.py"),
 }
 OPENERS = (
     "cluster/platform/files.py", "cluster/platform/machine.py", "src/tenure/core/runtime/processes.py", "src/tenure/cli/",

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tenure import connect
-from tenure.cli.group.demo_service import Call, Count, count
+from tenure.cli.demo.service import Call, Count, count
 from tests.cli.support_cli import start, tenure
 from tests.support import eventually
 

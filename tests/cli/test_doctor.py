@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.cli.group.doctor import CHECKS, Facts
+from tenure.cli.group.checks import CHECKS, Facts
 from tests.cli.support_cli import tenure as command
 from tests.support_cluster import NodeGroup
 
@@ -46,8 +46,8 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "can open 1024 files"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
-        ({"records": 900_000}, "warning", "records take 86% of their room"),
-        ({"record_bytes": 60 << 20}, "warning", "records take 94% of their room"),
+        ({"records": 650_000}, "warning", "records use 62% of the available space"),
+        ({"record_bytes": 60 << 20}, "warning", "records use 94% of the available space"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )

@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tenure
 from tenure.cli import main
-from tenure.jobs import schedule as schedules
-from tests.jobs.support_jobs import QUICK, pages
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import Duplicate, Intent
+from tenure.jobs.storage import JobStorage
+from tests.jobs.support_jobs import pages
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -24,23 +27,19 @@ def jobs(tenure_group: NodeGroup, capfd: pytest.CaptureFixture[str], monkeypatch
     """Runs the command in this process, and returns what it has printed."""
     monkeypatch.setattr(main, "configure_logging", lambda *args: None)
 
-    def command(line: str, status: int = 0) -> Any:
+    def command(line: str, status: int = 0, connect: str = tenure_group.endpoints) -> Any:
         capfd.readouterr()
-        assert main.run(["jobs", *line.split(), "--connect", tenure_group.endpoints], prog="tenure") == status
+        assert main.run(["jobs", *line.split(), "--connect", connect], prog="tenure") == status
         printed = capfd.readouterr()
         return json.loads(printed.out) if "--json" in line else printed.out + printed.err
 
     return command
 
 
-def test_schedule_is_paused_run_and_resumed(
-    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(schedules, "NAP_S", 0.05)
+def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     due: list[datetime] = []
-    elector = tenure.LeaderElector(tenure_coordinator, tenure.ElectionOptions(node_id="worker-1"))
-    with tenure.leader_scheduled(elector, "cli-report", every=86_400)(due.append):
-        assert jobs("pause cli-report").startswith("cli-report is paused\ntimes: every 86400 s; next run: -\n")
+    with tenure.scheduled(tenure_coordinator, "cli-report", every=86_400)(due.append):
+        assert jobs("pause cli-report").startswith("cli-report is paused\nschedule: every 86400 s; next run: -\n")
         jobs("run cli-report")
         eventually(lambda: due, 20)
     state = jobs("resume cli-report --json")
@@ -49,16 +48,20 @@ def test_schedule_is_paused_run_and_resumed(
         False,
         False,
         "completed",
-        "worker-1",
+        tenure_coordinator.node_id,
     )
     assert datetime.fromisoformat(ran["due"]) == due[0]
-    assert "completed  worker-1" in jobs("show cli-report")
+    assert f"completed  {tenure_coordinator.node_id}" in jobs("show cli-report")
     assert "no job is registered as 'cli-typo'" in jobs("pause cli-typo", 2)
+    assert "no job is registered as 'cli-typo'" in jobs("list cli-typo", 2)
+    assert "no_worker" in jobs("list cli-report", 1)
+    assert jobs("forget cli-report --json") == {"forgotten": "cli-report"}
+    assert "cli-report" not in tenure_coordinator.jobs.names()
 
 
 def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     results: list[object] = []
-    job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), options=tenure.JobOptions(tries=1))(
+    job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), max_attempts=1)(
         lambda run, item: run.step("mail", lambda key: 1 / 0)
     )
     job.run("night")
@@ -68,13 +71,13 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
         "night:2",
         "night:3",
     ]
-    assert f"end the process {tenure_coordinator.node_id}" in jobs("show cli-bill night:1")
+    assert f"stop the worker {tenure_coordinator.node_id}" in jobs("show cli-bill night:1")
     assert "either --done or --not-done" in jobs("resolve cli-bill night:1", 2)
     assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done", 2)
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
     assert jobs("cancel cli-bill night:3 --json")["state"] == "cancelled"
-    with tenure.job(tenure_coordinator, "cli-bill", options=QUICK)(
+    with tenure.job(tenure_coordinator, "cli-bill")(
         lambda run, item: results.append(run.step("mail", lambda key: "again"))
     ):
         eventually(lambda: not list(tenure_coordinator.jobs.runs("cli-bill")), 20)
@@ -84,19 +87,59 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
 
 def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     tenure.job(tenure_coordinator, "cli-rollback", version=2)(print).submit("a")
-    old = tenure.job(tenure_coordinator, "cli-rollback")(print)
-    old.run("a")
-    jobs("list cli-rollback", 1)
-    assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"]}
-    jobs("list cli-rollback")
+    with tenure.job(tenure_coordinator, "cli-rollback")(lambda run: None):
+        eventually(lambda: "it needs 2" in jobs("list cli-rollback", 1), 20)
+        assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"]}
+        eventually(lambda: tenure_coordinator.jobs.run("cli-rollback", "a").state == "done", 20)
+        jobs("list cli-rollback")
     assert jobs("pause cli-rollback --below 2").startswith("cli-rollback is paused below version 2\n")
 
 
 def test_all_failed_runs_are_retried_at_once(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
-    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), options=tenure.JobOptions(tries=1))(
-        lambda run, item: 1 / 0
-    )
+    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), max_attempts=1)(lambda run, item: 1 / 0)
     job.run("night")
     assert "either their ids or --failed" in jobs("retry cli-failed", 2)
-    assert jobs("retry cli-failed --failed") == "night:1 goes on\nnight:2 goes on\n"
+    assert jobs("retry cli-failed --failed") == "night:1 will be retried\nnight:2 will be retried\n"
     assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]
+
+
+def test_failed_run_whose_call_has_an_unknown_outcome_is_resolved(
+    tenure_coordinator: tenure.Coordinator, jobs: Command
+) -> None:
+    job = tenure.job(tenure_coordinator, "cli-unknown", max_attempts=1)(
+        lambda run: run.step("charge", lambda key: 1 / 0, key_ttl=3600)
+    )
+    assert job.run("a").state == "failed"
+    run = jobs("show cli-unknown a --json")
+    assert (run["attempts"], run["doubt"]["step"]) == (1, "charge")
+    assert run["doubt"]["key"] in jobs("show cli-unknown a")
+    assert jobs("resolve cli-unknown a --done") == "a: step charge is done\n"
+    assert job.run("a").state == "done"
+
+
+def test_possible_duplicates_are_listed_until_dismissed(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    tenure.job(tenure_coordinator, "cli-duplicate")(lambda run: None).run("a")
+    storage = JobStorage(tenure_coordinator)
+    without_loop(
+        storage.add_duplicate(Duplicate("cli-duplicate", "a", "send", "key", Intent(1, "web-1", storage.now())))
+    )
+    assert [call["step"] for call in jobs("list cli-duplicate --json", 1)["duplicates"]] == ["send"]
+    assert "no job is registered" in jobs("dismiss cli-typo", 2)
+    assert jobs("dismiss cli-duplicate") == "dismissed 1 possible duplicate\n"
+    jobs("list cli-duplicate")
+
+
+def test_run_in_a_declared_copy_waits_until_it_is_cleared(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/copy.db"
+    assert "must include a time zone" in jobs("declare-restore --since 2026-01-01T02:00", 2, url)
+    assert "ISO 8601" in jobs("declare-restore --since yesterday", 2, url)
+    with tenure.connect(url) as coordinator:
+        job = tenure.job(coordinator, "mail")(lambda run: run.step("send", str))
+        job.submit("a")
+        declared = jobs("declare-restore --since 2020-01-01T02:00:00Z --copy --json", 0, url)
+        assert declared == {"since": "2020-01-01T02:00:00+00:00", "copy": True}
+        assert job.run("a").state == "failed"
+        assert "failed (suspect)" in jobs("list", 1, url)
+        assert "--clear-suspect" in jobs("show mail a", 0, url)
+        jobs("retry mail a --clear-suspect", 0, url)
+        assert job.run("a").state == "done"

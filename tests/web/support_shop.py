@@ -6,18 +6,26 @@ import contextlib
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 from unittest import mock
 
 import tenure
-from tenure.core.jobs.ledger import Ledger, Store
-from tenure.core.jobs.registry import About, register
-from tenure.core.jobs.runs import Marker
-from tenure.core.jobs.schedules import RUNS_KEPT, RunLog, log_key, run_id
-from tenure.core.jobs.times import Plan
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import (
+    HISTORY_LENGTH,
+    Cursor,
+    History,
+    Owner,
+    Registration,
+    Skip,
+    Summary,
+    WorkerRecord,
+    describe,
+)
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.times import Plan, run_id
 from tests.support import eventually
 
 NODES = ("web-1:811", "web-2:4711", "web-3:92")
@@ -26,31 +34,42 @@ DAY_S = 86_400
 
 
 def past(
-    coordinator: tenure.Coordinator, about: About, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
+    coordinator: tenure.Coordinator, about: Registration, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
 ) -> None:
-    """Register ``about`` with some runs. ``failed`` counts from the newest, which is 0."""
-    dice, log, newest = random.Random(about.name), RunLog(), int(time.time()) // apart_s * apart_s
+    """Register a job with some finished runs. ``failed`` counts from the newest, which is 0."""
+    storage, dice, history = JobStorage(coordinator), random.Random(about.name), History()
+    newest = int(storage.now() - 1.4 * takes_s) // apart_s * apart_s
     # No process runs these, and none may become overdue during a test.
-    without_loop(register(Store(coordinator), replace(about, jitter_ms=3_600_000)))
-    for back in reversed(range(RUNS_KEPT)):
+    without_loop(storage.register(replace(about, jitter_ms=3_600_000)))
+    for back in reversed(range(HISTORY_LENGTH)):
         began, took, node = newest - back * apart_s, takes_s * dice.uniform(0.6, 1.4), dice.choice(NODES)
-        log = log.begin(began * 1000, began * 1000, began * 1000, node, 1)
-        error = ConnectionError(BANK) if back in failed else None
-        log = log.end(
-            round((began + took) * 1000),
-            "failed" if error else "sent" if about.kind == "celery" else "completed",
-            error,
-        )
-        if about.kind == "job":
-            ledger, id = Ledger(coordinator, about.name), run_id(began * 1000)
-            marker = Marker(id, id, began + took, 1, due_ms=began * 1000, began=began, node_id=node, items=120)
-            without_loop(ledger.write(ledger.key("done", id), marker))
-    next_ms = (newest + apart_s) * 1000 if about.owner else None
-    coordinator.records.put(log_key(about.name), RunLog(log.last_ms, log.runs, log.error, next_ms).encode())
+        run = Summary(run_id(began * 1000), "done", began + took, began, took, began * 1000, node, 1)
+        run.items = 120 if about.kind == "job" else 0
+        history.add(replace(run, state="failed", error=describe(ConnectionError(BANK))) if back in failed else run)
+    earlier_ms = (newest - 30 * apart_s) * 1000
+    skipped = [Skip(earlier_ms, earlier_ms + 2000 * apart_s, "paused")] if failed else []
+    # The next time lies in the future, even if the newest run would still be in progress.
+    last_ms = int(storage.now()) // apart_s * apart_s * 1000
+    without_loop(storage.write(about.name, history))
+    without_loop(storage.write(about.name, Cursor(last_ms, last_ms + apart_s * 1000, skipped=skipped)))
 
 
-def timed(name: str, kind: Any, every: int | None = None, cron: str | None = None) -> About:
-    return About.of(name, kind, Plan(every, cron, 0, "latest"), 1 if kind == "job" else None)
+@contextlib.contextmanager
+def idle_worker(coordinator: tenure.Coordinator, node_id: str, names: Iterable[str]) -> Iterator[None]:
+    """A worker that advertises these jobs, but executes nothing."""
+    storage = JobStorage(coordinator)
+    lease = coordinator.acquire(storage.new_worker_name(), lease_time=600)
+    assert lease is not None
+    try:
+        without_loop(storage.advertise(WorkerRecord(Owner(lease.name, lease.token), node_id, dict.fromkeys(names, 1))))
+        yield
+    finally:
+        lease.release()
+
+
+def timed(name: str, kind: Any, every: int | None = None, cron: str | None = None) -> Registration:
+    plan = Plan(every, cron, 0, "latest")
+    return Registration(name, kind, str(plan), plan.every_ms, cron, version=1 if kind == "job" else None)
 
 
 def _receipt(run: Any, address: str) -> None:
@@ -71,12 +90,18 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
         past(coordinator, timed("database-backup", "schedule", cron="0 0 * * *"), DAY_S, 740)
         past(coordinator, timed("search-index", "job", 3600), 3600, 41)
         past(coordinator, timed("sync-inventory", "schedule", 300), 300, 6.5, failed=(7,))
-        past(coordinator, About("expire-sessions", "apscheduler", "interval[0:10:00]", owner="apscheduler"), 600, 0.3)
-        receipts = tenure.job(coordinator, "receipts", options=tenure.JobOptions(backoff=(0, 0)))(_receipt)
+        past(
+            coordinator,
+            Registration("expire-sessions", "apscheduler", "interval[0:10:00]", owner="apscheduler"),
+            600,
+            0.3,
+        )
+        receipts = tenure.job(coordinator, "receipts", backoff=(0, 0))(_receipt)
         for number in range(4811, 4824):
             receipts.run(f"order-{number}", "ada")
-        while receipts.run("order-4824", "slow").state != "in_doubt":
-            pass
+        eventually(lambda: receipts.run("order-4824", "slow").state == "in_doubt", 60)
+        without_loop(JobStorage(coordinator).record_history("receipts"))
+        simulated = ("exchange-rates", "database-backup", "search-index", "sync-inventory", "receipts")
         over = threading.Event()
 
         @tenure.job(coordinator, "billing", cron="0 0 * * *", each=lambda run, after: range((after or 0) + 1, 121))
@@ -85,7 +110,7 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
                 run.step("charge", lambda key: over.wait(600))
 
         coordinator.jobs.run_now("billing")
-        with billing:
+        with billing, idle_worker(coordinator, NODES[0], simulated), idle_worker(coordinator, NODES[2], simulated):
             try:
                 eventually(lambda: any(run.after == 74 for run in coordinator.jobs.runs("billing")), 60)
                 yield coordinator

@@ -191,31 +191,29 @@ def test_an_outage_is_an_answer() -> None:
 
 
 def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenure.Coordinator) -> None:
-    job = tenure.job(admin, "web-mail", options=tenure.JobOptions(tries=1))(
-        lambda run: run.step("send", lambda key: 1 / 0)
-    )
+    job = tenure.job(admin, "web-mail", max_attempts=1)(lambda run: run.step("send", lambda key: 1 / 0))
     job.run("a")
 
-    def troubles() -> list[Any]:
+    def problems() -> list[Any]:
         return [
             each
-            for each in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["troubles"]
+            for each in httpx.get(f"{url}/api/jobs", auth=VIEWER).json()["problems"]
             if each["job"]["name"] == "web-mail"
         ]
 
-    eventually(troubles, 20)
-    assert 'tenure_job_trouble{name="web-mail",kind="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
+    eventually(problems, 20)
+    assert 'tenure_job_problems{name="web-mail",kind="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
     answer = {
-        "verb": "resolve",
+        "command": "resolve",
         "name": "web-mail",
         "id": "a",
         "done": True,
-        "token": troubles()[0]["run"]["steps"][0]["token"],
+        "token": problems()[0]["run"]["steps"][0]["token"],
     }
     for auth, changes, status in (
         (VIEWER, {}, 401),
         (ADMIN, {"token": 1}, 400),
-        (ADMIN, {"verb": "names"}, 400),
+        (ADMIN, {"command": "names"}, 400),
         (ADMIN, {}, 200),
     ):
         assert httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTS).status_code == status

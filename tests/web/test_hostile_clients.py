@@ -24,6 +24,8 @@ from tenure.cluster.platform.ports import Hello
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.protocol.codec import frame, pack
 from tenure.cluster.protocol.codes import Op
+from tenure.jobs.codec import encode
+from tenure.jobs.records import Registration
 from tenure.testing import NodeGroup
 from tests.cli import support_cli
 from tests.support import eventually
@@ -33,12 +35,16 @@ pytest.importorskip("uvicorn")
 
 WITHIN_S = 20.0
 ENDS_WITHIN_S = 8.0
+FORMAT = Registration.FORMAT
 METADATA = [
     b'{"a":NaN}', b'{"a":1e999}', b'{"worker_version":"\\ud800"}', b'{"\\udfff":1}', b'{"a":' + b"[" * 700 + b"]" * 700 + b"}", b"\xff",
 ]  # fmt: skip
 RECORDS = [
-    b"no JSON", b"[" * 60_000, b'{"last":1e999,"runs":[]}', b'{"last":1,"runs":[[1e300,1,1,"failed","a",1]]}', b'{"paused":[NaN]}',
-    b'{"last":1,"runs":[[1,1,1,"failed","\\ud800",1]]}', b'{"last":1,"runs":[[1,1,1,"failed","a",NaN]]}',
+    b"no JSON", b"[" * 60_000, b'{"format":%d,"last_ms":1e999}' % FORMAT, b'{"format":%d,"pauses":[NaN]}' % FORMAT,
+    b'{"format":%d,"last_ms":%d,"next_ms":-%d}' % (FORMAT, 10**30, 10**30),
+    b'{"format":%d,"skipped":[{"first_ms":%d,"last_ms":%d,"reason":"paused"}]}' % (FORMAT, 10**17, 10**400),
+    b'{"format":%d,"runs":[{"id":"\\ud800","state":"failed","ended":1e17,"due_ms":1,"node_id":"\\ud800"}]}' % FORMAT,
+    b'{"format":%d,"last_ms":%d,"next_ms":1}' % (FORMAT, 10**17),
 ]  # fmt: skip
 
 
@@ -113,24 +119,22 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
                     raft_of(coordinator).request(Operation("store", operation, nothing, changes=True), 5.0)
                 )
         for number, value in enumerate(RECORDS):
-            coordinator.records.put(f"schedule:log-{number}", value)
-            coordinator.records.put(f"schedule/control-{number}", value)
-            for name in (f"log-{number}", f"control-{number}"):
-                coordinator.records.put(
-                    f"job/about/{name}", b'{"format":1,"name":"%s","kind":"schedule"}' % name.encode()
-                )
-            for kind in ("about", "open/real", "twice/real"):
-                coordinator.records.put(f"job/{kind}/{number}", value)
-        for key in ("schedule:", "schedule:/", "schedule/"):
-            coordinator.records.put(key, b"{}")
+            for folder in ("cursor", "control", "history"):
+                name = f"{folder}-{number}"
+                coordinator.records.put(f"job/{folder}/{name}", value)
+                coordinator.records.put(f"job/about/{name}", encode(Registration(name, "schedule", "every 1 s", 1000)))
+            for folder in ("about", "queue/real", "duplicate/real", "worker"):
+                coordinator.records.put(f"job/{folder}/{number}", value)
         tenure.job(coordinator, "real")(print).submit("a")
 
+        assert strict(get(port, "/api/jobs"))["statuses"]["unreadable"]
+        assert b"\ntenure_jobs_readable 1\n" in get(port, "/metrics")
         assert strict(get(port, "/api/leases"))["found"] == len(METADATA)
         assert len(strict(get(port, "/api/name?name=job"))["candidates"]) == len(METADATA)
         assert b'tenure_leading{name="job"} %d' % len(METADATA) in get(metrics_port, "/metrics")
         for command, shown in (("leases", "job"), ("leases --history job", "job"), ("jobs list", "real")):
             done = support_cli.tenure([*command.split(), "--connect", group.endpoints, "--json"], tmp_path)
-            assert done.returncode == 0, done.stderr
+            assert (done.returncode, done.stderr) == (command == "jobs list", "")
             assert shown in str(strict(done.stdout))
 
 

@@ -11,14 +11,13 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.core.jobs.ledger import Store
-from tenure.core.jobs.registry import About, register
-from tenure.core.jobs.schedules import RunLog, log_key
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import Cursor, Duplicate, Intent, Registration
+from tenure.jobs.storage import JobStorage
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
-from tests.web.support_shop import shop
+from tests.web.support_shop import shop, timed
 
 pytest.importorskip("fastapi")
 ENTER, ESCAPE, TAB = "\ue007", "\ue00c", "\ue004"
@@ -49,11 +48,11 @@ def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> 
     browser.open(busy, ADMIN)
     browser.sees("#verdict.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
     browser.sees(
-        "#troubles",
+        "#problems",
         "exchange-rates",
         "The last 3 runs failed",
         "https://shop:***@rates.example",
-        "Did step “send-mail”",
+        "Run order-4824 is in doubt",
     )
     assert browser.text("#jobs tr").startswith("exchange-rates Every 15 minutes Failed")
     assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
@@ -77,11 +76,11 @@ def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> 
 
 def test_next_run_that_is_not_late_is_shown_as_due(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
     coordinator, url = own
-    for name, jitter_ms in (("due", 3_600_000), ("late", None)):
-        without_loop(
-            register(Store(coordinator), About(name, "celery", "freq: 5.00 seconds", jitter_ms=jitter_ms, owner="beat"))
-        )
-        coordinator.records.put(log_key(name), RunLog(next_ms=round((time.time() - 120) * 1000)).encode())
+    storage = JobStorage(coordinator)
+    for name, jitter_ms in (("due", 3_600_000), ("late", 0)):
+        about = Registration(name, "celery", "freq: 5.00 seconds", jitter_ms=jitter_ms, owner="beat")
+        without_loop(storage.register(about))
+        without_loop(storage.write(name, Cursor(next_ms=round((time.time() - 120) * 1000))))
     browser.open(url, VIEWER)
     browser.sees(f"{row('late')} [data-label='Next run']", "min ago")
     assert browser.text(f"{row('due')} [data-label='Next run']") == "due"
@@ -95,6 +94,10 @@ def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, bus
     eventually(lambda: "receipts" not in browser.text("#jobs"), 30)
     browser.type(TAB, ENTER)
     browser.sees("#recent", "ConnectionError: 502 Bad Gateway")
+    browser.sees("#streak", "3 runs in a row", "Last ConnectionError", "First ConnectionError")
+    browser.sees("#workers", "web-1:811", "web-3:92")
+    browser.sees("#skipped", "The job was paused")
+    browser.screen(height=1000)
     browser.picture("job")
     browser.run("document.querySelectorAll('#recent a')[11].focus()")
     browser.type(ENTER)
@@ -106,14 +109,14 @@ def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, bus
     assert not browser.run("return document.querySelectorAll('main button').length"), "a viewer cannot act"
 
 
-def test_run_opens_to_its_error_tries_and_steps(browser: Browser, busy: str) -> None:
+def test_run_opens_to_its_error_attempts_and_steps(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
     browser.press("Open run", "receipts")
-    browser.sees("#steps", "Done render", "In doubt send-mail Sent by web-2:", "Idempotency key")
-    browser.sees("#tries", "TimeoutError: the mail server did not answer")
+    browser.sees("#steps", "Done render", "In doubt send-mail Called by web-2:", "Idempotency key")
+    browser.sees("#attempts", "TimeoutError: the mail server did not answer")
     browser.picture("run")
     browser.press("It did not")
-    browser.sees("#confirm", "End the process web-2:", "happens twice")
+    browser.sees("#confirm", "Stop the worker web-2:", "happens twice")
     browser.picture("confirm")
     browser.type(ENTER)
     assert browser.text("#news") == "", "Enter goes back"
@@ -127,7 +130,7 @@ def test_admin_steers_after_questions_that_say_what_it_costs(
     browser.sees("main", "No jobs yet")
     hostile, results = "<img src=x onerror=alert(1)> a/b#c", list[Any]()
 
-    @tenure.job(coordinator, "mail", cron="0 0 1 1 *", options=tenure.JobOptions(tries=1))
+    @tenure.job(coordinator, "mail", cron="0 0 1 1 *", max_attempts=1)
     def mail(run: Any, calls: bool) -> None:
         results.append(run.step("send", lambda key: 1 / 0) if calls else int(run.id))
 
@@ -139,39 +142,68 @@ def test_admin_steers_after_questions_that_say_what_it_costs(
         browser.press(verb)
         browser.sees("#news", news)
 
+    # Only a worker registers a schedule, which "Run now" needs.
+    without_loop(JobStorage(coordinator).register(timed("mail", "job", cron="0 0 1 1 *")))
     assert (mail.run("a", True).state, mail.run(hostile, False).state) == ("in_doubt", "failed")
-    browser.sees("#troubles", f"invalid literal for int() with base 10: '{hostile}'")
+    browser.sees("#problems", f"invalid literal for int() with base 10: '{hostile}'")
     assert not browser.run("return document.images.length")
-    confirm("It happened", "this step is lost", "Yes, go on", "Run a goes on")
+    confirm("It happened", "this step is lost", "Yes, continue", "Run a continues")
     assert (mail.run("a").state, results) == ("done", ["id-7"])
-    confirm("Retry", "Code outside a step runs again", "Retry it", "is tried again")
+    confirm("Retry", "Code outside a step runs again", "Retry it", "will be retried")
     assert coordinator.jobs.run("mail", hostile).state == "ready"
     browser.press("mail")
-    confirm("Pause", "left out for good", "Pause it", "mail is paused")
+    confirm("Pause", "are skipped", "Pause it", "mail is paused")
     confirm("Run now", "one more run", "Run it", "is requested")
     assert (coordinator.jobs.state("mail").paused, coordinator.jobs.state("mail").requested) == (True, True)
-    confirm("Resume", "not made up for", "Resume it", "mail is resumed")
+    confirm("Resume", "stay skipped", "Resume it", "mail is resumed")
     browser.press(hostile)
-    confirm("Cancel run", "never done", "Cancel it for good", "is cancelled")
+    confirm("Cancel run", "never done", "Cancel it permanently", "is cancelled")
     browser.sees("#details", "Cancelled")
     assert not coordinator.jobs.state("mail").paused
     browser.type(ESCAPE)
     assert [mail.run(id, False).state for id in "xy"] == ["failed"] * 2
-    confirm("Cancel 2 failed", "never done", "Cancel them for good", "2 runs are cancelled")
-    browser.sees("#job-title", "OK")
+    confirm("Cancel 2 failed", "never done", "Cancel them permanently", "2 runs are cancelled")
+    browser.sees("#job-title", "No worker")
+
+
+def test_admin_clears_a_suspect_run_and_dismisses_a_duplicate(
+    browser: Browser, own: tuple[tenure.Coordinator, str]
+) -> None:
+    coordinator, url = own
+    job = tenure.job(coordinator, "mail")(lambda run: None)
+    job.submit("a")
+    coordinator.jobs.declare_restore(copy=True)
+    assert job.run("a").state == "failed"
+    duplicate = Duplicate("mail", "b", "send", "key-17", Intent(1, "web-1", time.time()))
+    without_loop(JobStorage(coordinator).add_duplicate(duplicate))
+    browser.open(url, ADMIN)
+    browser.sees(row("mail"), "1 suspect run")
+    browser.press("mail")
+    browser.sees("#duplicates", "send key-17 web-1")
+    browser.picture("duplicate")
+    browser.press("Dismiss")
+    browser.press("Dismiss them")
+    eventually(lambda: not coordinator.jobs.duplicates(), 30)
+    browser.press("Open run")
+    browser.sees("#suspect", "may have lost writes")
+    browser.press("Retry")
+    browser.driver.find_element("id", "clear-suspect").click()
+    browser.picture("suspect")
+    browser.press("Retry it")
+    browser.sees("#news", "will be retried")
+    assert coordinator.jobs.run("mail", "a").suspect_since is None
+    assert job.run("a").state == "done"
 
 
 def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(browser: Browser, tmp_path: Path) -> None:
     divisors = [1]
     with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator:
-        schedule = tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=0.5)(
-            lambda due: 1 / divisors[-1]
-        )
+        schedule = tenure.scheduled(coordinator, "report", every=0.5)(lambda due: 1 / divisors[-1])
         with schedule, serving(coordinator) as url:
             browser.open(url, VIEWER)
             browser.sees("#verdict.good", "Your job ran")
             divisors.append(0)
             browser.sees("#verdict.bad", "1 of 1 job needs you")
-            browser.sees("#troubles", "ZeroDivisionError")
+            browser.sees("#problems", "ZeroDivisionError")
     browser.sees("#outage", "does not reach its server", "out of date")
     assert browser.text("main.stale")

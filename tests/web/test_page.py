@@ -14,7 +14,7 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
-from tests.web.support_shop import past, timed
+from tests.web.support_shop import idle_worker, past, timed
 
 pytest.importorskip("starlette")
 
@@ -152,8 +152,9 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
     events = threading.Thread(target=fifty_events_a_second)
     events.start()
     try:
-        browser.open(url, VIEWER)
-        browser.sees("#verdict", "25 of 1,000 jobs need you")
+        with idle_worker(admin, "web-1", [f"report-{number}" for number in range(1000)]):
+            browser.open(url, VIEWER)
+            browser.sees("#verdict", "25 of 1,000 jobs need you")
         browser.is_smooth()
         browser.type("/")
         browser.type("report-777")

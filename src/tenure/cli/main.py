@@ -34,10 +34,10 @@ COMMANDS: dict[str, str] = {
     "once": "run a command once in the life of the raft group",
     "status": "show the members, the raft leader, and whether it has a majority",
     "leases": "show who holds what",
-    "jobs": "show jobs and schedules, pause or run them, and answer their doubts",
+    "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
     "doctor": "find what will go wrong, and how to prevent it",
     "bench": "measure how fast the raft group grants names",
-    "web": "serve a page that shows members and leases",
+    "web": "serve the dashboard for jobs and leases, and its metrics",
     "revoke": "end a lease that someone else holds",
     "members": "list, add or remove members of the raft group",
     "transfer": "let another member lead the raft group",
@@ -45,7 +45,7 @@ COMMANDS: dict[str, str] = {
     "recover": "continue with a surviving node after the majority is lost for good",
 }
 # These need a raft group, and lie in the package ``group``.
-OF_RAFT_GROUP = ("demo", "node", "status", "doctor", "members", "transfer", "snapshot", "recover")
+OF_RAFT_GROUP = ("node", "status", "members", "transfer", "snapshot", "recover")
 # These run a command of the user's, which follows "--".
 TAKES_COMMAND = ("lock", "once")
 
@@ -179,11 +179,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_args(argv))
     args.rest = rest
-    if (
-        command in OF_RAFT_GROUP
-        and command not in ("demo", "doctor")
-        and isinstance(getattr(args, "connect", None), str)
-    ):
+    if command in OF_RAFT_GROUP and isinstance(getattr(args, "connect", None), str):
         raise UsageError(
             f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
         )

@@ -12,8 +12,8 @@ from tenure.web.application import app
 from tenure.web.server import serve
 
 DESCRIPTION = """
-Serve a page that says whether your jobs ran, and who holds which lease. With an admin password the page can also steer jobs, answer
-doubts, revoke leases and move the raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
+Serve a dashboard that shows whether your jobs ran, and who holds which lease. With an admin password you can also pause and retry jobs,
+resolve doubts, revoke leases and move the Raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
 """
 EXAMPLE = """
 examples:

@@ -37,8 +37,6 @@ Role: TypeAlias = Literal["viewer", "admin"]
 
 ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
-# If reading the jobs takes longer than a scrape can wait, a picture of this age will do.
-SCRAPED_AGE_S: Final = 120.0
 _SCORERS: Final[dict[str, Scorer]] = {
     "weight": WeightScorer(),
     "success_rate": SuccessRateScorer(),
@@ -219,14 +217,7 @@ class _Application:
         return backend_gauges(ready, holders)
 
     async def _job_gauges(self) -> str:
-        picture, found = self._snapshots.jobs, None
-        # In an outage, the metrics of this process matter most.
-        with contextlib.suppress(CoordinationError):
-            try:
-                found = await asyncio.wait_for(picture.get(), TIMEOUT_S)
-            except asyncio.TimeoutError:
-                found = picture.last if picture.age_s() < SCRAPED_AGE_S else None
-        return gauges(None if found is None else found[1])
+        return gauges(await self._snapshots.jobs_for_scrape(TIMEOUT_S))
 
     async def _name(self, request: Request) -> Response:
         """One name: who holds it, who held it, who waits, who are its candidates."""
@@ -284,24 +275,29 @@ class _Application:
         return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
     async def _steer(self, request: Request) -> Response:
-        """One verb of ``coordinator.jobs``. An answer to a doubt names the call that the admin has seen."""
-        verbs, verb = self._coordinator.jobs, (await _body(request, verb=str))["verb"]
-        if verb in ("pause", "resume", "run_now"):
-            await getattr(verbs, verb)((await _body(request, name=str))["name"])
-        elif verb == "retry":
-            asked = await _body(request, name=str, id=str)
-            await verbs.retry(asked["name"], asked["id"], version=asked.get("version"))
-        elif verb == "cancel":
-            asked = await _body(request, name=str, id=str)
-            await verbs.cancel(asked["name"], asked["id"])
-        elif verb == "resolve":
-            asked = await _body(request, name=str, id=str, done=bool, token=int)
+        """One command of ``coordinator.jobs``. A resolution names the call that the admin has seen."""
+        jobs, asked = self._coordinator.jobs, await _body(request, command=str, name=str)
+        command, name = asked["command"], asked["name"]
+        if command in ("pause", "resume", "run_now"):
+            await getattr(jobs, command)(name)
+        elif command == "dismiss":
+            await jobs.dismiss_duplicates(name)
+        elif command == "retry":
+            await _body(request, id=str)
+            await jobs.retry(
+                name, asked["id"], version=asked.get("version"), clear_suspect=asked.get("clear_suspect", False)
+            )
+        elif command == "cancel":
+            await _body(request, id=str)
+            await jobs.cancel(name, asked["id"])
+        elif command == "resolve":
+            await _body(request, id=str, done=bool, token=int)
             more = {"result": asked.get("result"), "new_key": asked.get("new_key", False)}
-            await verbs.resolve(asked["name"], asked["id"], done=asked["done"], token=asked["token"], **more)
+            await jobs.resolve(name, asked["id"], done=asked["done"], token=asked["token"], **more)
         else:
-            raise HTTPException(400, "the verb is pause, resume, run_now, retry, cancel or resolve")
+            raise HTTPException(400, "command must be pause, resume, run_now, dismiss, retry, cancel or resolve")
         self._snapshots.jobs.expire()
-        return _json({"done": verb})
+        return _json({"done": command})
 
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)

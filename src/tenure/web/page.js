@@ -13,8 +13,8 @@ function route() {
 }
 
 function showHeader(failed) {
-  const { overview, troubles } = app;
-  const tabs = { jobs: ["Jobs", troubles > 0 && h("span.count", number(troubles))], leases: "Leases", store: overview?.status ? "Raft group" : "Store" };
+  const { overview, problems } = app;
+  const tabs = { jobs: ["Jobs", problems > 0 && h("span.count", number(problems))], leases: "Leases", store: overview?.status ? "Raft group" : "Store" };
   show(get("tabs"), Object.entries(tabs).map(([tab, label]) => h("a", { href: link(tab), "aria-current": tab === route()[0] && "page" }, label)));
   const good = overview?.ready && !failed;
   const where = overview && (overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview));
@@ -25,7 +25,7 @@ function showHeader(failed) {
   const outage = failed ? `${failed.message}${get("main").firstChild ? " What you see is out of date." : ""}` : "";
   if (get("outage").textContent !== outage) get("outage").textContent = outage;
   get("main").classList.toggle("stale", Boolean(failed));
-  document.title = `${troubles ? `(${troubles}) ` : ""}tenure`;
+  document.title = `${problems ? `(${problems}) ` : ""}tenure`;
 }
 
 function showTab({ main, sheet, closed }) {
@@ -55,7 +55,7 @@ async function look() {
       throw new Error(overview.status ? "No majority of the members answers. Nothing is granted, and no job starts." : "The store does not answer. No job starts.");
     }
     // Only the list of jobs keeps this number up to date.
-    if (tab !== "jobs" || name) app.troubles = 0;
+    if (tab !== "jobs" || name) app.problems = 0;
     const view = await (tab === "store" ? storeTab() : tab === "leases" ? leasesTab(name) : name ? jobTab(name, id) : jobsTab());
     if (mine !== turn) return;
     showTab(view);

@@ -1,4 +1,4 @@
-"""What the jobs, the leases and the raft group looked like a moment ago, read once for everybody who looks."""
+"""Recent pictures of the jobs, the leases and the Raft group, which all viewers share."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
 from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.errors import CoordinationError
 from tenure.core.values import ClusterStatus, LeaseInfo
 from tenure.jobs.status import read_status
 from tenure.jobs.storage import JobStorage
@@ -21,6 +22,10 @@ LEAST_AGE_S: Final = 0.5
 POLLS: Final = 2
 # Reading the leases or the jobs takes at most this part of the time, however many there are.
 SHARE: Final = 0.1
+# However, no picture is used for longer than this before it is read again.
+MOST_AGE_S: Final = 30.0
+# If reading the jobs takes longer than a scrape can wait, the previous picture is used up to this age.
+SCRAPED_AGE_S: Final = 180.0
 TIMEOUT_S: Final = 1.0
 
 
@@ -54,11 +59,15 @@ class _Picture(Generic[T]):
 
     async def _take(self) -> T:
         began = self._clock()
-        self.last = await self._read()
+        try:
+            self.last = await self._read()
+        except Exception:
+            self.last = None
+            raise
         self._taken_at = self._clock()
         if began >= self._expired_at:
             least = max(LEAST_AGE_S, POLLS * self._coordinator.promises.poll_interval)
-            self._good_until = self._taken_at + max(least, (self._taken_at - began) / self._share)
+            self._good_until = self._taken_at + max(least, min(MOST_AGE_S, (self._taken_at - began) / self._share))
         return self.last
 
 
@@ -67,7 +76,7 @@ class Snapshots:
 
     Attributes:
         leases: every live lease, by name and slot.
-        jobs: all jobs and schedules, and the time that they were judged for.
+        jobs: all jobs and schedules, and the time at which reading them began.
         holders: the current and former holders of each of ``names``.
         ready: whether the backend can grant leases.
     """
@@ -84,6 +93,21 @@ class Snapshots:
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
         """None on a store."""
         return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
+
+    async def jobs_for_scrape(self, timeout_s: float) -> list[Job] | None:
+        """None if the jobs cannot be read. An earlier picture stands in for a slow reading, but never during an outage."""
+
+        async def read() -> tuple[float, list[Job]] | None:
+            try:
+                return await asyncio.wait_for(self.jobs.get(), timeout_s)
+            except asyncio.TimeoutError:
+                return self.jobs.last if self.jobs.age_s() < SCRAPED_AGE_S else None
+
+        try:
+            found, ready = await asyncio.gather(read(), self.ready.get())
+        except CoordinationError:
+            return None
+        return found[1] if found is not None and ready else None
 
     async def _read_jobs(self) -> tuple[float, list[Job]]:
         # Work that is done while a long listing is read must not look late.

@@ -1,4 +1,4 @@
-"""``doctor``: find what will go wrong, before it does."""
+"""The checks that ``doctor`` runs on a Raft group."""
 
 from __future__ import annotations
 
@@ -6,54 +6,30 @@ import argparse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
-from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator, read_tls
-from tenure.cli.output import emit, emit_json, printable
+from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
+from tenure.cli.options import open_coordinator, read_tls
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
     CLIENTS_OUTPUT_MAX_BYTES,
     CONNECTIONS_MAX,
 )
-from tenure.core.errors import UsageError
-from tenure.core.plain import plain
 from tenure.core.runtime.address import Address
+from tenure.jobs.storage.job_storage import FULL_AT
 
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo
 
-DESCRIPTION = """
-Look for what will go wrong, before it does: in the raft group, on its machines, and in the leases that are held now. Each finding comes
-with its remedy. Give any node: the others are asked, too. With the URL of a store, it checks the store's settings and its clock.
-
-exit status: 0 nothing to do; 1 there is a warning or an error; 69 no node can be reached.
-"""
-EXAMPLE = """
-examples:
-  {prog} doctor --connect 127.0.0.1:7101
-  {prog} doctor --connect 127.0.0.1:7101 --json
-"""
-
-CLOCKS_APART_MAX_S: Final = 1.0
 # Beside what clients send and read, a node has its log, its leases and Python in memory.
 MEMORY_MIN_BYTES: Final = CLIENTS_INPUT_MAX_BYTES + CLIENTS_OUTPUT_MAX_BYTES + (256 << 20)
 # A failover takes an election or two.
 LEASE_TIMEOUTS_MIN: Final = 5
-# Of a lease that is not extended, and of the room for records.
+# Of a lease that is not extended.
 USED_MAX: Final = 0.8
-
-Severity = Literal["error", "warning", "notice"]
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """``remedy``: a command where there is one, otherwise what to change."""
-
-    severity: Severity
-    text: str
-    remedy: str
+# The warning must come before jobs are refused.
+RECORDS_USED_MAX: Final = FULL_AT - 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,63 +47,9 @@ class Facts:
     leases: Sequence[LeaseInfo]
 
 
-def declare(parser: Parser) -> None:
-    parser.add_options((*CLIENT, JSON))
-
-
-def execute(args: argparse.Namespace) -> int:
-    if isinstance(args.connect, str):
-        findings = list(_of_store(args.connect, args.timeout))
-    else:
-        facts = _gather(args)
-        findings = [finding for check in CHECKS for finding in check(facts)]
-    findings.sort(key=lambda finding: ("error", "warning", "notice").index(finding.severity))
-    if args.json:
-        emit_json({"findings": plain(findings)})
-    else:
-        for finding in findings:
-            emit(f"{finding.severity}: {printable(finding.text)}\n    {printable(finding.remedy)}\n")
-        emit(f"{len(findings)} finding{'' if len(findings) == 1 else 's'}\n")
-    return int(any(finding.severity != "notice" for finding in findings))
-
-
-_CAUSES: Final = {
-    "restart": "crash",
-    "failover": "failover or point-in-time recovery",
-    "copy": "restore from a dump, copy or truncation",
-    "unknown": "possible loss of data",
-}
-
-
-def _utc(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
-
-
-def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
-    from tenure.stores import connect, lookup
-
-    if not lookup.is_url(url):
-        raise UsageError(f"there is nothing to examine in {url}", "give the addresses of nodes, or the URL of a store")
-    target = lookup.find(url)
-    promises, grants_in_s, ahead_s, root = connect.examine(target, timeout_s)
-    for warning in promises.warnings:
-        text, _, remedy = warning.partition(". ")
-        yield Finding("warning", text, remedy)
-    if grants_in_s:
-        remedy = "wait" if root.cause else "wait, or run tenure init if the store is new"
-        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", remedy)
-    if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
-        yield Finding(
-            "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"
-        )
-    if root.cause is not None:
-        since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
-        yield Finding(
-            "notice",
-            f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
-            f"writes {since} may have been lost, unless the server's settings rule that out",
-        )
-    yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
+def examine(args: argparse.Namespace) -> list[Finding]:
+    facts = _gather(args)
+    return [finding for check in CHECKS for finding in check(facts)]
 
 
 def _gather(args: argparse.Namespace) -> Facts:
@@ -203,8 +125,8 @@ def _limits(facts: Facts) -> Iterator[Finding]:
 
 def _records(facts: Facts) -> Iterator[Finding]:
     used = max(map(records_share, facts.nodes.values()), default=0)
-    if used > USED_MAX:
-        text = f"records use {used:.0%} of the available space. Above 70%, new runs are refused"
+    if used > RECORDS_USED_MAX:
+        text = f"records use {used:.0%} of the available space, and new runs are refused above {FULL_AT:.0%}"
         yield Finding("warning", text, "set a shorter retention= on your jobs, or delete records of your own")
 
 

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
-from tenure.cli.group import demo_service
-from tenure.cli.group.demo_processes import DemoStage
-from tenure.cli.group.demo_worker import JOB, LEASE_S, RUN
+from tenure.cli.demo import service
+from tenure.cli.demo.processes import DemoStage
+from tenure.cli.demo.worker import JOB, LEASE_S, RUN
 from tenure.cli.options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.output import duration, emit_json
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
@@ -244,7 +244,7 @@ class DemoStory:
 
     def _summary(self) -> dict[str, Any]:
         customers = self._stage.customers
-        counted = demo_service.count(self._calls, customers)
+        counted = service.count(self._calls, customers)
         self._report.say("The job is done. The payment service has counted:", strong=True)
         self._report.note(f"charged once:  {counted.once} of {customers} customers")
         self._report.note(f"charged twice: {counted.twice}")

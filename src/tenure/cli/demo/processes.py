@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tenure._connect import connect
 from tenure.cli.child_process import COMMAND_LINE, ChildProcess, free_ports
-from tenure.cli.group.demo_service import PaymentService
+from tenure.cli.demo.service import PaymentService
 from tenure.core.errors import UsageError
 from tenure.stores import connect as stores
 from tenure.stores import lookup
@@ -57,7 +57,7 @@ class DemoStage:
             name = label.replace(" ", "-")
             node = {"listen": address, "peers": list(self.nodes), "data_dir": str(self._directory / name)}
             work = {"label": label, "service": self.service.server_port, "customers": self.customers, "web": self._web}
-            self.workers[label] = self._child(name, "tenure.cli.group.demo_worker", [json.dumps({**node, **work})], {})
+            self.workers[label] = self._child(name, "tenure.cli.demo.worker", [json.dumps({**node, **work})], {})
             self.workers[label].start()
         target = self._url or ",".join(self.nodes)
         self.coordinator = undo.enter_context(connect(target, role="admin", timeout=TIMEOUT_S, wait=False))

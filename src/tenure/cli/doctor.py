@@ -1,0 +1,86 @@
+"""``doctor``: find what will go wrong, before it does."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from datetime import datetime, timezone
+from typing import Final
+
+from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
+from tenure.cli.options import CLIENT, JSON, Parser
+from tenure.cli.output import emit, emit_json, printable
+from tenure.core.errors import UsageError
+from tenure.core.plain import plain
+
+DESCRIPTION = """
+Look for what will go wrong, before it does: in the raft group, on its machines, and in the leases that are held now. Each finding comes
+with its remedy. Give any node: the others are asked, too. With the URL of a store, it checks the store's settings and its clock.
+
+exit status: 0 nothing to do; 1 there is a warning or an error; 69 no node can be reached.
+"""
+EXAMPLE = """
+examples:
+  {prog} doctor --connect 127.0.0.1:7101
+  {prog} doctor --connect 127.0.0.1:7101 --json
+"""
+
+
+def declare(parser: Parser) -> None:
+    parser.add_options((*CLIENT, JSON))
+
+
+def execute(args: argparse.Namespace) -> int:
+    if isinstance(args.connect, str):
+        findings = list(_of_store(args.connect, args.timeout))
+    else:
+        from tenure.cli.group import checks
+
+        findings = checks.examine(args)
+    findings.sort(key=lambda finding: ("error", "warning", "notice").index(finding.severity))
+    if args.json:
+        emit_json({"findings": plain(findings)})
+    else:
+        for finding in findings:
+            emit(f"{finding.severity}: {printable(finding.text)}\n    {printable(finding.remedy)}\n")
+        emit(f"{len(findings)} finding{'' if len(findings) == 1 else 's'}\n")
+    return int(any(finding.severity != "notice" for finding in findings))
+
+
+_CAUSES: Final = {
+    "restart": "crash",
+    "failover": "failover or point-in-time recovery",
+    "copy": "restore from a dump, copy or truncation",
+    "unknown": "possible loss of data",
+}
+
+
+def _utc(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
+    from tenure.stores import connect, lookup
+
+    if not lookup.is_url(url):
+        raise UsageError(f"there is nothing to examine in {url}", "give the addresses of nodes, or the URL of a store")
+    target = lookup.find(url)
+    promises, grants_in_s, ahead_s, root = connect.examine(target, timeout_s)
+    for warning in promises.warnings:
+        text, _, remedy = warning.partition(". ")
+        yield Finding("warning", text, remedy)
+    if grants_in_s:
+        remedy = "wait" if root.cause else "wait, or run tenure init if the store is new"
+        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", remedy)
+    if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
+        yield Finding(
+            "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"
+        )
+    if root.cause is not None:
+        since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
+        yield Finding(
+            "notice",
+            f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
+            f"writes {since} may have been lost, unless the server's settings rule that out",
+        )
+    yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))

@@ -1,0 +1,152 @@
+"""What the dashboard and the metrics say about jobs, and what it costs to read that."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import Registration, RunRecord
+from tenure.jobs.status import JobStatus, read_status
+from tenure.jobs.storage import JobStorage
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+from tests.web.support_shop import idle_worker, past, timed
+
+pytest.importorskip("starlette")
+from tenure.web import words
+from tenure.web.answers import ROWS_MAX, details, gauges, overview
+from tenure.web.jobs import Job, summarize
+
+pytestmark = pytest.mark.fast
+
+
+def look(coordinator: tenure.Coordinator) -> list[Job]:
+    storage = JobStorage(coordinator)
+    return summarize(without_loop(read_status(storage)), storage.now(), ROWS_MAX)
+
+
+def shown(coordinator: tenure.Coordinator) -> Any:
+    """The details of the only job."""
+    (job,) = look(coordinator)
+    return details(job, JobStorage(coordinator).now(), None)
+
+
+def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordinator) -> None:
+    with idle_worker(tenure_fake, "web-1", ["job"]):
+        tenure.job(tenure_fake, "job")(lambda run: 1 / 0).run("a")
+        job = shown(tenure_fake)
+    (run,) = job["open"]
+    assert (job["status"], job["problems"], job["counts"]) == ("will_retry", [], {"retrying": 1})
+    assert (run["state"], run["attempts"]) == ("retrying", 1)
+    assert [each["error"] for each in run["failures"]] == ["ZeroDivisionError: division by zero"]
+    assert job["workers"] == [{"node_id": "web-1", "version": 1}]
+
+
+def test_size_of_the_answers_does_not_grow_with_the_open_runs() -> None:
+    def size(count: int) -> int:
+        runs = [RunRecord(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
+        jobs = summarize([JobStatus(Registration("job", "job"), open=runs)], 100.0, ROWS_MAX)
+        return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None), gauges(jobs)]))
+
+    assert size(9000) == size(1000)
+
+
+def test_loop_is_not_drawn_as_done_while_one_of_its_items_fails(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], max_attempts=1)(
+        lambda run, item: 1 / (item - 1)
+    )
+    assert job.run("a").state == "done"
+    assert [(run["id"], run["state"]) for run in shown(tenure_fake)["recent"]] == [("a:1", "failed")]
+    tenure_fake.jobs.cancel("job", "a:1")
+    assert [(run["id"], run["state"]) for run in shown(tenure_fake)["recent"]] == [("a", "done")]
+
+
+def test_failing_job_of_apscheduler_is_failed(tenure_local: tenure.Coordinator) -> None:
+    pytest.importorskip("apscheduler")
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    scheduler = BackgroundScheduler(coordinator=tenure_local)
+    scheduler.add_job(divmod, "interval", (1, 0), seconds=0.2, id="broken")
+    scheduler.start()
+    try:
+        eventually(
+            lambda: (
+                [(job.label, words.times(job.status.about)) for job in look(tenure_local)]
+                == [("failed", "Every 0.2 seconds")]
+            ),
+            30,
+        )
+    finally:
+        scheduler.shutdown()
+
+
+def test_any_name_is_a_valid_label(tenure_fake: FakeCoordinator) -> None:
+    parser, name = pytest.importorskip("prometheus_client.parser"), 'a "b"\\\n'
+    without_loop(JobStorage(tenure_fake).register(Registration(name, "celery", "freq: 1.00 hour", owner="beat")))
+    families = parser.text_string_to_metric_families(gauges(look(tenure_fake)))
+    assert {sample.labels.get("name") for family in families for sample in family.samples} == {None, name}
+
+
+def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tenure.stores.backend import StoreBackend
+
+    calls = []
+
+    def counted(real: Any) -> Any:
+        def call(*args: object) -> Any:
+            calls.append(real.__name__)
+            return real(*args)
+
+        return call
+
+    for method in ("read_record", "records", "leases", "state"):
+        monkeypatch.setattr(StoreBackend, method, counted(getattr(StoreBackend, method)))
+    with tenure.connect(f"sqlite:///{tmp_path}/leases.db") as coordinator:
+        for number in range(6):
+            past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
+        calls.clear()
+        assert [len(job.recent) for job in look(coordinator)] == [20] * 6
+    assert sorted(calls) == ["leases", *["records"] * 9]
+
+
+def test_no_answer_has_arguments_results_or_passwords(tenure_fake: FakeCoordinator) -> None:
+    @tenure.job(tenure_fake, "job")
+    def job(run: Any, argument: str) -> None:
+        run.step("first", lambda key: "hunter2")
+        raise OSError("postgresql://app:hunter2@db/shop")
+
+    job.run("a", "hunter2")
+    jobs = look(tenure_fake)
+    text = json.dumps([overview(jobs, 0.0, "", "all"), shown(tenure_fake)])
+    assert ("app:***@db" in text, "hunter2" in text) == (True, False)
+
+
+def test_times_in_words() -> None:
+    celery, triggers = pytest.importorskip("celery.schedules"), pytest.importorskip("apscheduler.triggers.cron")
+
+    def of(schedule: object) -> str:
+        return words.times(Registration("job", "celery", str(schedule).strip("<>")))
+
+    assert [words.times(timed("job", "job", every)) for every in (1, 90, 7200)] == [
+        "Every second",
+        "Every 90 seconds",
+        "Every 2 hours",
+    ]
+    assert words.times(timed("job", "job", cron="@monthly")) == "At 00:00 on the first day of every month (UTC)"
+    assert of(celery.schedule(5400)) == "Every 90 minutes"
+    assert (
+        of(celery.crontab(30, 4, "mon"))
+        == of(triggers.CronTrigger(day_of_week="mon", hour=4, minute=30))
+        == "At 04:30 on Monday"
+    )
+    for unlike_cron in (
+        triggers.CronTrigger(day_of_week=1),
+        triggers.CronTrigger(second=5),
+        celery.crontab(0, 0, "mon", 1),
+    ):
+        assert of(unlike_cron) == str(unlike_cron).strip("<>")

@@ -1,0 +1,222 @@
+"""The exit status, the dashboard and the gauges report the same problems as ``coordinator.jobs.problems()``."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.cli import jobs as command
+from tenure.cli import main
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs.health import PROBLEM_KINDS
+from tenure.jobs.records import Duplicate, Intent, Registration
+from tenure.jobs.storage import JobStorage
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+
+testclient = pytest.importorskip("starlette.testclient")
+parser = pytest.importorskip("prometheus_client.parser")
+from tenure.web import app
+
+WITHIN_S = 20.0
+NAME = "work"
+# With a long lease, moving the clock takes few renewals.
+LEASE_S = 600.0
+
+
+def fail(*_: object) -> None:
+    raise OSError("the service is down")
+
+
+def healthy(fake: FakeCoordinator, stack: ExitStack) -> None:
+    assert tenure.job(fake, NAME)(lambda run: None).run("a").state == "done"
+
+
+def paused_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
+    submitted_without_a_worker(fake, stack)
+    fake.jobs.pause(NAME)
+
+
+def submitted_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
+    tenure.job(fake, NAME)(print).submit("a")
+
+
+def schedule_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
+    with tenure.scheduled(fake, NAME, cron="0 0 1 1 *", timezone="Europe/Berlin")(print):
+        eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
+
+
+def unknown_time_zone(fake: FakeCoordinator, stack: ExitStack) -> None:
+    schedule_without_a_worker(fake, stack)
+    storage = JobStorage(fake)
+    about = without_loop(storage.read(Registration, NAME))
+    assert about is not None
+    without_loop(storage.register(replace(about, zone="Mars/Olympus_Mons")))
+    next_run = fake.jobs.state(NAME).next_run
+    assert next_run is not None
+    fake.clock.advance(next_run.timestamp() - storage.now() + 60)
+
+
+def failed_run(fake: FakeCoordinator, stack: ExitStack) -> None:
+    assert tenure.job(fake, NAME, max_attempts=1)(fail).run("a").state == "failed"
+
+
+def schedule_that_always_fails(fake: FakeCoordinator, stack: ExitStack) -> None:
+    stack.enter_context(tenure.scheduled(fake, NAME, every=3600, lease_time=LEASE_S)(fail))
+    eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
+    for count in (1, 2, 3):
+        next_run = fake.jobs.state(NAME).next_run
+        assert next_run is not None
+        fake.clock.advance(next_run.timestamp() - JobStorage(fake).now() + 1)
+        eventually(
+            lambda count=count: [run.outcome for run in fake.jobs.state(NAME).runs] == ["failed"] * count, WITHIN_S
+        )  # type: ignore[misc]  # mypy cannot infer a default
+
+
+def run_in_doubt(fake: FakeCoordinator, stack: ExitStack) -> None:
+    job = tenure.job(fake, NAME, max_attempts=1)(lambda run: run.step("send", fail))
+    assert job.run("a").state == "in_doubt"
+
+
+def possible_duplicate(fake: FakeCoordinator, stack: ExitStack) -> None:
+    healthy(fake, stack)
+    storage = JobStorage(fake)
+    without_loop(storage.add_duplicate(Duplicate(NAME, "a", "send", "key", Intent(1, "web-1", storage.now()))))
+
+
+def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
+    over, begun = threading.Event(), list[str]()
+
+    @tenure.job(fake, NAME, concurrency=20, lease_time=LEASE_S)
+    def job(run: Any) -> None:
+        begun.append(run.id)
+        over.wait()
+
+    for number in range(count):
+        job.submit(str(number))
+    stack.enter_context(job)
+    stack.callback(over.set)
+    eventually(lambda: len(begun) == count, WITHIN_S)
+    fake.clock.advance(16 * 60)
+
+
+def backlog_behind_a_slow_run(fake: FakeCoordinator, stack: ExitStack) -> None:
+    over, begun = threading.Event(), threading.Event()
+    job = tenure.job(fake, NAME, concurrency=1, lease_time=LEASE_S)(lambda run: (begun.set(), over.wait()))
+    job.submit("a")
+    job.submit("b")
+    stack.enter_context(job)
+    stack.callback(over.set)
+    assert begun.wait(WITHIN_S)
+    fake.clock.advance(40)
+
+
+def run_that_keeps_failing(fake: FakeCoordinator, stack: ExitStack) -> None:
+    job = stack.enter_context(tenure.job(fake, NAME, backoff=(1000, 1000), lease_time=LEASE_S)(fail))
+    job.submit("a")
+    eventually(lambda: fake.jobs.run(NAME, "a").state == "waiting", WITHIN_S)
+    fake.clock.advance(70)
+
+
+def damaged_record(fake: FakeCoordinator, stack: ExitStack) -> None:
+    healthy(fake, stack)
+    fake.records.put(f"job/cursor/{NAME}", b"[]")
+
+
+# Each situation comes with the problems that it causes, and how many runs or calls have each.
+SITUATIONS: dict[str, tuple[Callable[[FakeCoordinator, ExitStack], None], dict[str, int]]] = {
+    "healthy": (healthy, {}),
+    "paused": (paused_without_a_worker, {}),
+    "submitted without a worker": (submitted_without_a_worker, {"no_worker": 1}),
+    "schedule without a worker": (schedule_without_a_worker, {"no_worker": 1}),
+    "unknown time zone": (unknown_time_zone, {"no_worker": 1, "overdue": 1}),
+    "failed run": (failed_run, {"failed": 1}),
+    "schedule that always fails": (schedule_that_always_fails, {"failed": 3}),
+    "in doubt": (run_in_doubt, {"in_doubt": 1}),
+    "duplicate": (possible_duplicate, {"duplicate": 1}),
+    "19 hung runs": (partial(hung_runs, 19), {"too_long": 19}),
+    "20 hung runs": (partial(hung_runs, 20), {"too_long": 20}),
+    "backlog": (backlog_behind_a_slow_run, {"overdue": 1}),
+    "keeps failing": (run_that_keeps_failing, {"retrying": 1}),
+    "damaged record": (damaged_record, {"unreadable": 1}),
+}
+
+
+@pytest.fixture
+def jobs_list(
+    tenure_fake: FakeCoordinator, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Callable[..., tuple[int, str]]:
+    """Runs ``tenure jobs list`` on the fake coordinator, and returns its exit status and output."""
+    monkeypatch.setattr(main, "configure_logging", lambda *args: None)
+    monkeypatch.setattr(command, "open_coordinator", lambda args: contextlib.nullcontext(tenure_fake))
+
+    def run(*arguments: str) -> tuple[int, str]:
+        capfd.readouterr()
+        status = main.run(["jobs", "list", *arguments, "--connect", "127.0.0.1:1"], prog="tenure")
+        return status, capfd.readouterr().out
+
+    return run
+
+
+@pytest.fixture
+def dashboard(tenure_fake: FakeCoordinator) -> Iterator[Any]:
+    with testclient.TestClient(app(tenure_fake, insecure=True)) as client:
+        yield client
+
+
+def test_every_kind_of_problem_has_a_situation() -> None:
+    assert {kind for _, expected in SITUATIONS.values() for kind in expected} == set(PROBLEM_KINDS)
+
+
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_exit_status_dashboard_and_gauges_agree(
+    tenure_fake: FakeCoordinator, jobs_list: Callable[..., tuple[int, str]], dashboard: Any, situation: str
+) -> None:
+    arrange, expected = SITUATIONS[situation]
+    tenure.job(tenure_fake, "other")(lambda run: None).run("a")
+    with ExitStack() as stack:
+        arrange(tenure_fake, stack)
+        problems = [(each.job, each.kind, each.message) for each in tenure_fake.jobs.problems()]
+        assert [(job, kind) for job, kind, _ in problems] == [(NAME, kind) for kind in expected]
+
+        for arguments in ((), (NAME,), (NAME, "--state", "done")):
+            status, text = jobs_list(*arguments)
+            assert status == bool(problems)
+            assert all(message in text for _, _, message in problems)
+        listed = json.loads(jobs_list("--json")[1])["problems"]
+        assert [(each["job"], each["kind"], each["message"]) for each in listed] == problems
+        assert jobs_list("other")[0] == 0
+
+        overview, details = dashboard.get("/api/jobs").json(), dashboard.get(f"/api/job?name={NAME}").json()
+        assert [(each["job"]["name"], each["kind"], each["message"]) for each in overview["problems"]] == problems
+        assert [(NAME, each["kind"], each["message"]) for each in details["problems"]] == problems
+        assert overview["counts"]["problems"] == bool(problems)
+        assert details["status"] == problems[0][1] if problems else details["status"] not in PROBLEM_KINDS
+
+        metrics = dashboard.get("/metrics").text
+        (family,) = (
+            each for each in parser.text_string_to_metric_families(metrics) if each.name == "tenure_job_problems"
+        )
+        assert {(each.labels["name"], each.labels["kind"]): each.value for each in family.samples} == {
+            (job, kind): expected.get(kind, 0) * (job == NAME) for job in (NAME, "other") for kind in PROBLEM_KINDS
+        }
+        assert 'name="job/' not in metrics, "the leases that jobs use internally are not exported"
+
+
+def test_readable_gauge_follows_an_outage_immediately(tenure_fake: FakeCoordinator, dashboard: Any) -> None:
+    tenure.job(tenure_fake, NAME)(print).submit("a")
+    assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text
+    with tenure_fake.outage():
+        tenure_fake.clock.advance(1)
+        metrics = dashboard.get("/metrics").text
+    assert "\ntenure_jobs_readable 0\n" in metrics
+    assert "tenure_job_problems{" not in metrics
