@@ -5,8 +5,9 @@ groups:
   - name: tenure-elections
     rules:
       # Several dashboards or nodes may export the same name, so this takes the maximum and not the sum.
+      # Names below job/ are the internal leases of jobs, which job_alerts.yml covers.
       - record: name:tenure_leading:max
-        expr: max by (job, name) (tenure_leading)
+        expr: max by (job, name) (tenure_leading{name!~"job/.*"})
 
       # EDIT THIS: replace "nightly-.+" by the names that are held only while a run lasts.
       # All other names are expected to have a holder at all times.

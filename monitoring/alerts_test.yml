@@ -288,3 +288,13 @@ tests:
             exp_annotations:
               summary: A run of import used more than 80 % of a lease that is not extended.
               runbook: docs/monitoring.md#tenurerunnearsitslease
+
+  - name: the internal leases of jobs are ignored, even if they are listed
+    interval: 1m
+    input_series:
+      - {series: 'tenure_leading{job="web", instance="a", name="job/mail/order-17"}', values: 0x30}
+      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="job/mail/order-17", reason="failed"}', values: 8x30}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: TenureNobodyLeads}
+      - {eval_time: 30m, alertname: TenureHolderChangesOften}
+      - {eval_time: 30m, alertname: TenureWorkFails}

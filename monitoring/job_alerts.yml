@@ -1,11 +1,12 @@
-# Alert rules for jobs and schedules, on a raft group or a store. Prometheus must scrape /metrics of the page.
-# What to do about each: docs/monitoring.md, at the heading that `runbook` names.
-# severity "page": wake somebody. severity "ticket": the next working day is early enough.
+# Prometheus alert rules for jobs and schedules, on any backend. Prometheus must scrape /metrics of the dashboard.
+# tenure_job_problems has the same problems as `tenure jobs list`. These rules only decide how long one may last.
+# `runbook` names the section of docs/monitoring.md that says what to do.
+# Severity "page" should wake somebody. A "ticket" can wait until the next working day.
 groups:
   - name: tenure-jobs
     rules:
       - alert: TenureJobFailed
-        expr: max by (job, name) (tenure_job_trouble{kind="failed"}) > 0
+        expr: max by (job, name) (tenure_job_problems{kind="failed"}) > 0
         for: 5m
         labels: {severity: page}
         annotations:
@@ -14,49 +15,74 @@ groups:
 
       - alert: TenureJobFailsOften
         expr: >-
-          max by (job, name) (tenure_job_recent_failures_ratio) >= 0.25
-          unless max by (job, name) (min_over_time(tenure_job_trouble{kind="failed"}[5m])) > 0
+          changes((max by (job, name) (tenure_job_problems{kind="failed"}) > bool 0)[30m:1m]) >= 6
+          unless max by (job, name) (min_over_time(tenure_job_problems{kind="failed"}[5m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.name }} has failed and recovered several times within 30 minutes.'
+          runbook: docs/monitoring.md#tenurejobfailsoften
+
+      - alert: TenureJobRetrying
+        expr: max by (job, name) (tenure_job_problems{kind="retrying"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the newest runs of {{ $labels.name }} failed.'
-          runbook: docs/monitoring.md#tenurejobfailsoften
+          summary: 'Runs of {{ $labels.name }} keep failing, and are still being retried.'
+          runbook: docs/monitoring.md#tenurejobretrying
 
-      - alert: TenureJobDidNotRun
-        expr: max by (job, name) (tenure_job_trouble{kind="overdue"}) > 0
+      - alert: TenureJobNoWorker
+        expr: max by (job, name) (tenure_job_problems{kind="no_worker"}) > 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.name }} is overdue, and no process runs it.'
+          summary: '{{ $labels.name }} has work to do, but no worker that can do it.'
+          runbook: docs/monitoring.md#tenurejobnoworker
+
+      - alert: TenureJobDidNotRun
+        expr: >-
+          max by (job, name) (tenure_job_problems{kind="overdue"}) > 0
+          unless max by (job, name) (tenure_job_problems{kind="no_worker"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: 'Work of {{ $labels.name }} is overdue.'
           runbook: docs/monitoring.md#tenurejobdidnotrun
 
       - alert: TenureJobInDoubt
-        expr: max by (job, name) (tenure_job_trouble{kind="in_doubt"}) > 0
+        expr: max by (job, name) (tenure_job_problems{kind="in_doubt"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.name }} waits for your answer. Runs in doubt: {{ $value }}.'
+          summary: '{{ $labels.name }} is waiting for a resolution. Runs in doubt: {{ $value }}.'
           runbook: docs/monitoring.md#tenurejobindoubt
 
       - alert: TenureJobMayHaveRunTwice
-        expr: max by (job, name) (tenure_job_trouble{kind="twice"}) > 0
+        expr: max by (job, name) (tenure_job_problems{kind="duplicate"}) > 0
         labels: {severity: ticket}
         annotations:
           summary: 'A step of {{ $labels.name }} may have happened twice.'
           runbook: docs/monitoring.md#tenurejobmayhaveruntwice
 
       - alert: TenureJobRunsTooLong
-        expr: max by (job, name) (tenure_job_running_seconds and on (job, instance, name) tenure_job_trouble{kind="too_long"} > 0)
+        expr: max by (job, name) (tenure_job_problems{kind="too_long"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.name }} has been running for {{ $value | humanizeDuration }}.'
+          summary: '{{ $labels.name }} has runs that make no progress: {{ $value }}.'
           runbook: docs/monitoring.md#tenurejobrunstoolong
+
+      - alert: TenureJobUnreadable
+        expr: max by (job, name) (tenure_job_problems{kind="unreadable"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: 'The dashboard cannot read some records of {{ $labels.name }}.'
+          runbook: docs/monitoring.md#tenurejobunreadable
 
       - alert: TenureJobsUnknown
         expr: max by (job) (tenure_jobs_readable) == 0 or absent(tenure_jobs_readable)
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'Nobody knows whether the jobs run. The page is down, or cannot read the records.'
+          summary: 'The state of the jobs is unknown, because the dashboard is down or cannot read the records.'
           runbook: docs/monitoring.md#tenurejobsunknown

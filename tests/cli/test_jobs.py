@@ -77,7 +77,7 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
     assert jobs("cancel cli-bill night:3 --json")["state"] == "cancelled"
-    with tenure.job(tenure_coordinator, "cli-bill")(
+    with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]))(
         lambda run, item: results.append(run.step("mail", lambda key: "again"))
     ):
         eventually(lambda: not list(tenure_coordinator.jobs.runs("cli-bill")), 20)

@@ -19,13 +19,12 @@ from typing import Any
 
 import prometheus_client
 import pytest
-from tenure.core.jobs.registry import About
-from tenure.core.jobs.runs import encode
 
 import tenure
 import tenure.observe
 from tenure.cluster import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
+from tenure.jobs.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk
@@ -61,13 +60,18 @@ def needs(program: str, package: str = "prometheus") -> str:
 
 def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
     rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
-    assert len(rules) == 21
+    assert len(rules) == 24
     for name, rule in rules:
         page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
         assert anchor == name.lower()
         assert anchor in anchors(page)
         severity = re.search(r"severity: (page|ticket)", rule).group(1)  # type: ignore[union-attr]
         assert f"### {name}\n\n*{severity.capitalize()}.*" in read(page)
+
+
+def test_every_kind_of_problem_has_an_alert_and_a_panel() -> None:
+    for text in (read(JOB_RULES), "\n".join(JOB_QUERIES)):
+        assert set("|".join(re.findall(r'kind=~?"(.*?)"', text)).split("|")) == set(PROBLEM_KINDS)
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
@@ -253,14 +257,13 @@ def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
     from tests.web.support_shop import shop
 
     with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
-        # Nobody has run it since 1970.
-        coordinator.records.put("job/about/lost", encode(About("lost", "schedule", "every 60 s", 60_000, since=1.0)))
+        tenure.job(coordinator, "lost")(print).submit("a")
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
         with prometheus(tmp_path, [address], read(JOB_RULES), PAGE) as server:
             expected = {
                 ("TenureJobFailed", "exchange-rates"),
                 ("TenureJobInDoubt", "receipts"),
-                ("TenureJobDidNotRun", "lost"),
+                ("TenureJobNoWorker", "lost"),
             }
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
             assert all(map(server.query, JOB_QUERIES))

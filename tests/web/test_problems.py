@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import threading
@@ -10,6 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -25,7 +27,6 @@ from tests.support import eventually
 
 testclient = pytest.importorskip("starlette.testclient")
 parser = pytest.importorskip("prometheus_client.parser")
-from tenure.web import app
 
 WITHIN_S = 20.0
 NAME = "work"
@@ -71,7 +72,7 @@ def failed_run(fake: FakeCoordinator, stack: ExitStack) -> None:
 
 
 def schedule_that_always_fails(fake: FakeCoordinator, stack: ExitStack) -> None:
-    stack.enter_context(tenure.scheduled(fake, NAME, every=3600, lease_time=LEASE_S)(fail))
+    stack.enter_context(tenure.scheduled(fake, NAME, every=10, lease_time=LEASE_S)(fail))
     eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
     for count in (1, 2, 3):
         next_run = fake.jobs.state(NAME).next_run
@@ -94,6 +95,7 @@ def possible_duplicate(fake: FakeCoordinator, stack: ExitStack) -> None:
 
 
 def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
+    healthy(fake, stack)
     over, begun = threading.Event(), list[str]()
 
     @tenure.job(fake, NAME, concurrency=20, lease_time=LEASE_S)
@@ -106,7 +108,7 @@ def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
     stack.enter_context(job)
     stack.callback(over.set)
     eventually(lambda: len(begun) == count, WITHIN_S)
-    fake.clock.advance(16 * 60)
+    fake.clock.advance(70)
 
 
 def backlog_behind_a_slow_run(fake: FakeCoordinator, stack: ExitStack) -> None:
@@ -169,6 +171,8 @@ def jobs_list(
 
 @pytest.fixture
 def dashboard(tenure_fake: FakeCoordinator) -> Iterator[Any]:
+    from tenure.web import app
+
     with testclient.TestClient(app(tenure_fake, insecure=True)) as client:
         yield client
 
@@ -212,11 +216,19 @@ def test_exit_status_dashboard_and_gauges_agree(
         assert 'name="job/' not in metrics, "the leases that jobs use internally are not exported"
 
 
-def test_readable_gauge_follows_an_outage_immediately(tenure_fake: FakeCoordinator, dashboard: Any) -> None:
+def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
+    tenure_fake: FakeCoordinator, dashboard: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tenure.job(tenure_fake, NAME)(print).submit("a")
     assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text
-    with tenure_fake.outage():
-        tenure_fake.clock.advance(1)
-        metrics = dashboard.get("/metrics").text
+
+    monkeypatch.setattr("tenure.web.application.TIMEOUT_S", 0.01)
+    monkeypatch.setattr("tenure.web.snapshots.read_status", lambda storage: asyncio.Event().wait())
+    tenure_fake.clock.advance(1)
+    assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text, "a slow reading is no outage"
+
+    monkeypatch.setattr(tenure.AsyncCoordinator, "ready", mock.AsyncMock(return_value=False))
+    tenure_fake.clock.advance(1)
+    metrics = dashboard.get("/metrics").text
     assert "\ntenure_jobs_readable 0\n" in metrics
     assert "tenure_job_problems{" not in metrics
