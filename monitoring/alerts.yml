@@ -81,7 +81,7 @@ groups:
             sum_over_time(tenure_recent_lease_ends{reason="failed"}[15m])
             or sum_over_time(tenure_recent_lease_ends{reason=~"process_ended|expired"}[15m])
             and on (job, name) name:tenure_leading:periodic
-          ) / sum by (job, name) (sum_over_time(tenure_recent_lease_ends[15m])) >= 0.25
+          ) / sum by (job, name) (sum_over_time(tenure_recent_lease_ends{name!~"job/.*"}[15m])) >= 0.25
           or on (name)
           sum by (job, name) (instance:tenure_action_errors:increase15m)
           / sum by (job, name) (instance:tenure_elections:increase15m{result="elected"}) >= 0.25

@@ -227,7 +227,7 @@ def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
     tenure_fake.clock.advance(1)
     assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text, "a slow reading is no outage"
 
-    monkeypatch.setattr(tenure.AsyncCoordinator, "ready", mock.AsyncMock(return_value=False))
+    monkeypatch.setattr(type(tenure_fake.aio), "ready", mock.AsyncMock(return_value=False))
     tenure_fake.clock.advance(1)
     metrics = dashboard.get("/metrics").text
     assert "\ntenure_jobs_readable 0\n" in metrics
