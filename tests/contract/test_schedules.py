@@ -6,11 +6,19 @@ import asyncio
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
+import pytest
+
 import tenure
 import tenure.jobs
 from tests.contract.conftest import Coordinators
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
+
+
+@pytest.fixture
+def name(name: str) -> str:
+    """A job's name must not contain a slash."""
+    return name.replace("/", "-")
 
 
 def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any) -> Any:
