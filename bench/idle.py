@@ -24,10 +24,8 @@ LEAP_DAY = "0 0 29 2 *"
 
 Declare = Callable[[tenure.Coordinator, str], Any]
 KINDS: dict[str, Declare] = {
-    "schedules": lambda coordinator, name: tenure.leader_scheduled(
-        tenure.LeaderElector(coordinator), name, cron=LEAP_DAY
-    ),
-    "jobs with times": lambda coordinator, name: tenure.job(coordinator, name, cron=LEAP_DAY),
+    "schedules": lambda coordinator, name: tenure.scheduled(coordinator, name, cron=LEAP_DAY),
+    "scheduled jobs": lambda coordinator, name: tenure.job(coordinator, name, cron=LEAP_DAY),
 }
 
 
@@ -52,5 +50,5 @@ def measure(declare: Declare) -> tuple[float, float]:
 
 
 if __name__ == "__main__":
-    rows = [[f"{COUNT} {kind}", *(f"{figure:.1f}" for figure in measure(declare))] for kind, declare in KINDS.items()]
+    rows = [[f"{COUNT} {kind}", *(f"{figure:.2f}" for figure in measure(declare))] for kind, declare in KINDS.items()]
     say("\n".join(columns(["idle", "requests a second", "run_now, s"], rows)))

@@ -7,7 +7,6 @@ import os
 import signal
 import sys
 import tempfile
-import threading
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -16,8 +15,9 @@ from typing import Any
 import psycopg
 
 from bench.billing.books import SCHEMA, count
-from bench.billing.director import WORKERS, Director
+from bench.billing.director import Director
 from bench.billing.service import Payments
+from bench.billing.workers import WORKERS
 from bench.peers import install, servers
 from bench.report import say
 from tenure.jobs import RunState
@@ -63,13 +63,6 @@ def parse() -> argparse.Namespace:
     add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service charges at every call")
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
-    add(
-        "--poll",
-        type=float,
-        default=1,
-        metavar="S",
-        help="seconds between looks for work (default 1, as in tenure and DBOS)",
-    )
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
     add(
         "--unanswered",
@@ -104,8 +97,8 @@ def parse() -> argparse.Namespace:
     options.billing_only |= options.calm or options.system != "tenure"
     if options.no_restart and not (options.billing_only and options.kills < WORKERS):
         parser.error(f"--no-restart needs --billing-only, and fewer than {WORKERS} kills")
-    if options.system != "tenure" and (options.connect or options.database):
-        parser.error("--system starts its own servers: leave out --connect and --database")
+    if options.system != "tenure" and bool(options.connect) != bool(options.database):
+        parser.error("with --system, pass both --connect and --database, or neither")
     if options.no_fsync and (options.connect or options.system != "tenure"):
         parser.error("--no-fsync is for new nodes: leave out --connect and --system")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):
@@ -215,7 +208,7 @@ def start_servers(stack: ExitStack, options: argparse.Namespace, directory: Path
         if options.connect == ONE_SERVER or options.system == "dbos":
             # On TCP, so that a worker can be cut off from it.
             options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
-    if options.system == "redis":
+    if options.system == "redis" and not options.connect:
         options.connect = f"redis://{stack.enter_context(servers.redis(directory))()}"
     if options.connect:
         return None
@@ -235,9 +228,8 @@ def main() -> int:
         group = start_servers(stack, options, directory)
         database = stack.enter_context(psycopg.connect(options.database, autocommit=True))
         database.execute(SCHEMA)
-        service = stack.enter_context(Payments(not options.no_keys, options.latency, options.unanswered, options.seed))
-        threading.Thread(target=service.serve_forever, daemon=True).start()
-        stack.callback(service.shutdown)
+        payments = Payments(not options.no_keys, options.latency, options.unanswered, options.seed)
+        service = stack.enter_context(payments.serving())
         began = time.monotonic()
         with closing(Director(options, service, database, group, directory / "workers.log")) as director:
             doubts, ended = direct(director)

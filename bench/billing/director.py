@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import itertools
 import math
-import multiprocessing
-import os
 import random
 import signal
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +19,10 @@ import psycopg
 import tenure
 from bench.billing.service import Payments
 from bench.billing.shop import AT_ONCE, Shop
+from bench.billing.workers import WORKERS, Worker, Workers
 from tenure.jobs import RunState
 from tenure.testing import NodeGroup
 
-WORKERS = 3
 TENANTS = 24
 # So many tenants are billed at a time.
 ABREAST = 6
@@ -35,28 +30,9 @@ ABREAST = 6
 LEAVING = (101, 102)
 # Each fault comes within this share of the charges, so that it meets work.
 FAULTS_UNTIL = 0.85
-# A worker counts as working if it has called this recently.
-WORKING_S = 0.3
 TICK_S = 0.1
-# tenure imports these when it connects. The fork server does it once for all workers.
-BACKENDS = ("tenure.cluster.client.backend", "tenure.stores.backend", "tenure.stores.providers.postgresql")
 # Returns False if it must be tried again.
 Event = Callable[[], bool]
-
-
-@dataclass
-class Worker:
-    """``spared_until``: it is frozen or cut off until then. Infinite once it was told to end."""
-
-    serial: int
-    process: BaseProcess
-    spared_until: float = 0.0
-
-    def send(self, number: int) -> None:
-        assert self.process.pid is not None
-        if self.process.exitcode is None:
-            with suppress(ProcessLookupError):
-                os.kill(self.process.pid, number)
 
 
 class Director:
@@ -70,15 +46,20 @@ class Director:
         group: NodeGroup | None,
         log: Path,
     ) -> None:
-        self.options, self.service, self.database, self.group, self.log = options, service, database, group, log
+        self.options, self.service, self.database, self.group = options, service, database, group
         self.happened: Counter[str] = Counter()
         self.coordinator = tenure.connect(options.connect) if options.system == "tenure" else None
         self._chance = random.Random(options.seed)
-        self._forks = multiprocessing.get_context("forkserver")
-        self._forks.set_forkserver_preload([f"bench.billing.with_{options.system}", *BACKENDS])
-        self._serials = itertools.count(1)
-        self._releases = [1] * WORKERS
-        self._workers = [self._start(place) for place in range(WORKERS)]
+        shop = Shop(
+            program=f"bench.billing.with_{options.system}",
+            connect=options.connect,
+            port=service.server_address[1],
+            keys=not options.no_keys,
+            lease=options.lease,
+            database=options.database,
+            billing_only=options.billing_only,
+        )
+        self._workers = Workers(shop, service, self._chance, log)
         self._timers: list[tuple[float, Callable[[], object]]] = []
         self._tenants: set[int] = set()
         # The ticks in which a fault other than a kill was under way.
@@ -113,16 +94,6 @@ class Director:
         faults += [self._kill_node] * (options.node_kills if self.group else 0)
         return events + [(self._chance.uniform(0.02, FAULTS_UNTIL) * options.items, fault) for fault in faults]
 
-    def _start(self, place: int) -> Worker:
-        options, serial = self.options, next(self._serials)
-        shop = Shop(
-            options.system, options.connect, options.database, self.service.server_address[1], not options.no_keys, options.lease,
-            options.poll, options.billing_only, self._releases[place], place, serial,
-        )  # fmt: skip
-        process = self._forks.Process(target=shop.work, args=(str(self.log),))
-        process.start()
-        return Worker(serial, process)
-
     def step(self) -> None:
         """Do what is due, and replace the workers that have ended."""
         now, charged = time.monotonic(), len(self.service.charges)
@@ -131,12 +102,7 @@ class Director:
         for timer in [timer for timer in self._timers if timer[0] <= now]:
             self._timers.remove(timer)
             timer[1]()
-        for place, worker in enumerate(self._workers):
-            if (status := worker.process.exitcode) is not None:
-                if worker.spared_until != math.inf:
-                    raise SystemExit(f"a worker ended by itself with status {status}:\n{self.log.read_text()[-3000:]}")
-                if not self.options.no_restart:
-                    self._workers[place] = self._start(place)
+        self._workers.supervise(restart=not self.options.no_restart)
         if self._events and self._events[0][0] <= charged:
             self._events = [(at, event) for at, event in self._events if at > charged or not event()]
 
@@ -167,9 +133,7 @@ class Director:
         return None
 
     def close(self) -> None:
-        for worker in self._workers:
-            worker.send(signal.SIGKILL)
-            worker.process.join()
+        self._workers.kill_all()
         if self.coordinator is not None:
             self.coordinator.close()
 
@@ -188,19 +152,8 @@ class Director:
         return True
 
     def _strike(self, fault: str, number: int, spared_s: float) -> Worker | None:
-        """Send a signal to a worker that is working. None: there is none at present."""
-        now, called_at = time.monotonic(), self.service.called_at
-        working = [
-            each
-            for each in self._workers
-            if now - called_at.get(each.serial, 0) < WORKING_S and each.spared_until < now
-        ]
-        if not working:
-            return None
-        victim = self._chance.choice(working)
-        victim.send(number)
-        victim.spared_until = now + spared_s
-        self.happened[fault] += 1
+        if victim := self._workers.strike(number, spared_s):
+            self.happened[fault] += 1
         return victim
 
     def _kill(self) -> bool:
@@ -230,17 +183,15 @@ class Director:
         return True
 
     def _deploy(self, place: int, release: int) -> bool:
-        self._releases[place] = release
-        self._deploying = set(self._releases) != {2}
-        self._workers[place].send(signal.SIGTERM)
-        self._workers[place].spared_until = math.inf
+        self._workers.deploy(place, release)
+        self._deploying = set(self._workers.releases) != {2}
         self.happened["deployments"] += 1
         return True
 
     def _hand_back(self) -> bool:
         """What an operator does after the rollback: give the runs of release 2 to release 1."""
         assert self.coordinator is not None
-        if any(worker.spared_until == math.inf for worker in self._workers):
+        if any(worker.ending for worker in self._workers.current):
             return False
         jobs = self.coordinator.jobs
         try:

@@ -6,7 +6,8 @@ import random
 import threading
 import time
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 
@@ -22,6 +23,7 @@ class Payments(ThreadingTCPServer):
         repeats: the calls that a known key has made harmless.
         last_caller: by tenant, the worker that called last.
         takeovers: the time of a kill, and of the next call for a tenant of the killed worker.
+        down: while this is set, calls have no effect and get no answer. ``dropped`` counts them.
     """
 
     request_queue_size = 128
@@ -38,10 +40,21 @@ class Payments(ThreadingTCPServer):
         self.called_at: dict[int, float] = {}
         self.killed_at: dict[int, float] = {}
         self.takeovers: list[tuple[float, float]] = []
+        self.down = False
+        self.dropped = 0
         self._knows_keys = knows_keys
         self._keys: dict[str, int] = {}
         self._number = 0
         self._lock = threading.Lock()
+
+    @contextmanager
+    def serving(self) -> Iterator[Payments]:
+        with self:
+            threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+            try:
+                yield self
+            finally:
+                self.shutdown()
 
     def book(self, effect: str, tenant: int, customer: int, worker: int, key: str) -> int:
         with self._lock:
@@ -76,6 +89,9 @@ class _Handler(StreamRequestHandler):
 
     def _answer(self, path: str) -> bool:
         _, effect, tenant, customer, worker, key = path.split("/")
+        if self.server.down:
+            self.server.dropped += 1
+            return False
         self._travel()
         answer = b"%d" % self.server.book(effect, int(tenant), int(customer), int(worker), key)
         self._travel()

@@ -25,7 +25,7 @@ class Shop:
     """One worker's view of the application.
 
     Attributes:
-        system: ``bench.billing.with_SYSTEM`` has the worker's code.
+        program: the module whose function ``work`` is the worker's code.
         connect: the address of the library's server.
         port: of the payment service.
         place: the same for a worker and all that replace it.
@@ -33,17 +33,16 @@ class Shop:
         billing_only: leave out the two jobs that write the same row.
     """
 
-    system: str
+    program: str
     connect: str
-    database: str
     port: int
     keys: bool
     lease: int
-    poll: float
-    billing_only: bool
-    release: int
-    place: int
-    serial: int
+    database: str = ""
+    billing_only: bool = False
+    release: int = 1
+    place: int = 0
+    serial: int = 0
 
     def work(self, log: str) -> None:
         """Be a worker, until TERM. SIGUSR1 cuts it off for two lease times."""
@@ -53,7 +52,7 @@ class Shop:
         logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {self.serial} %(message)s")
         network = Network(spared=self.port)
         signal.signal(signal.SIGUSR1, lambda number, frame: network.cut(2 * self.lease))
-        importlib.import_module(f"bench.billing.with_{self.system}").work(self)
+        importlib.import_module(self.program).work(self)
 
     def sql(self, statement: str, *values: object) -> list[Any]:
         """Each statement is a transaction, so a frozen worker holds no row locks. Returns the first column."""

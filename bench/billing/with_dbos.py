@@ -39,7 +39,7 @@ def work(shop: Shop) -> None:
 
     workflow = DBOS.workflow()(bill)
     DBOS.launch()
-    queue = DBOS.register_queue("tenants", worker_concurrency=AT_ONCE, polling_interval_sec=shop.poll)
+    queue = DBOS.register_queue("tenants", worker_concurrency=AT_ONCE)
     while True:
         for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
             with SetWorkflowID(f"tenant-{tenant}"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import tenure
 from bench.billing.shop import AT_ONCE, Shop
@@ -11,16 +12,12 @@ from tenure.jobs import Run
 
 def work(shop: Shop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
-    options = tenure.JobOptions(lease_time=shop.lease, at_once=AT_ONCE, poll=shop.poll, backoff=(0.1, 1))
+    job = partial(
+        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, concurrency=AT_ONCE, backoff=(0.1, 1)
+    )
     key_ttl = 24 * 3600 if shop.keys else 0
 
-    @tenure.job(
-        coordinator,
-        "billing",
-        each=lambda run, after: shop.customers(run.args[0], after),
-        version=shop.release,
-        options=options,
-    )
+    @job("billing", each=lambda run, after: shop.customers(run.args[0], after))
     def bill(run: Run, customer: int) -> None:
         (tenant,) = run.args
         charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_ttl=key_ttl)
@@ -28,24 +25,14 @@ def work(shop: Shop) -> None:
             run.step("receipt", lambda key: shop.post("receipt", tenant, customer, key), key_ttl=key_ttl)
         shop.invoice(charge, customer)
 
-    @tenure.job(coordinator, "new-tenants", every=1, catch_up="latest", version=shop.release, options=options)
+    @job("new-tenants", every=1)
     def find_tenants(run: Run) -> None:
         for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
             bill.submit(str(tenant), tenant)
             shop.sql("UPDATE tenants SET submitted = true WHERE id = %s", tenant)
 
     def writer(name: str) -> object:
-        every = 5 * shop.poll
-        declare = tenure.job(
-            coordinator,
-            name,
-            every=every,
-            catch_up="latest",
-            resources=["totals"],
-            version=shop.release,
-            options=options,
-        )
-        return declare(lambda run: add_one(shop, name))
+        return job(name, every=shop.lease, resources=["totals"])(lambda run: add_one(shop, name))
 
     tenure.serve(coordinator, bill, find_tenants, *map(writer, () if shop.billing_only else ("aggregate", "backfill")))
 

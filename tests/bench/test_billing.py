@@ -46,7 +46,6 @@ def test_nobody_is_charged_twice_or_lost_under_all_faults(service: list[str]) ->
         "--items=200",
         "--kills=2",
         "--lease=1",
-        "--poll=0.2",
         "--no-fsync",
         *service,
     ]
