@@ -1,212 +1,48 @@
-"""Schedules: times that pass while another candidate is elected, during a run, or before late work."""
+"""The times of a schedule, and which of them run or are skipped. Nothing here does I/O."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import functools
-import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
-from datetime import datetime, timedelta, timezone
-from typing import Any
+from datetime import datetime, timezone
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-import tenure
-import tenure.electors
-import tenure.strategic
-from tenure import ElectionOptions, leader_scheduled
+from tenure.core.backend import Loss
 from tenure.core.errors import UsageError
-from tenure.core.jobs.times import AGAIN_MIN_MS, RETRY_MS, Cron, Plan, moment, zone_of
-from tenure.electors.run import Run
-from tenure.jobs import schedule as schedules
-from tenure.strategic import RankedStrategy
-from tenure.testing import FakeCoordinator
-from tests.support import eventually
+from tenure.jobs.records import Control, Pause, Skip
+from tenure.jobs.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
+from tenure.jobs.times import Cron, Every, Plan, moment, zone_of
 
 pytestmark = pytest.mark.fast
 
 HOUR_MS = 3_600_000
 # 2026-12-01 00:00 UTC.
 MIDNIGHT_MS = 1_796_083_200_000
-MIDNIGHT = datetime(2026, 12, 1, tzinfo=timezone.utc)
-WITHIN_S = 20.0
-
-FORMS = pytest.mark.parametrize("form", ["blocking", "asyncio"])
+ZONES = pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
 
 
-def beside(
-    form: str, elector: Any, function: Callable[[datetime], Any], check: Callable[[Any], object], **rhythm: Any
-) -> None:
-    """Run a schedule of ``function``, and call ``check`` with it meanwhile."""
-    scheduled: Any = leader_scheduled(elector, "job", **rhythm)
-    if form == "blocking":
-        with scheduled(function) as schedule:
-            check(schedule)
-        return
-
-    async def work(due: datetime) -> None:
-        await asyncio.to_thread(function, due)
-
-    async def main() -> None:
-        async with scheduled(work) as schedule:
-            await asyncio.to_thread(check, schedule)
-
-    asyncio.run(main())
+def ms(moment: datetime) -> int:
+    return round(moment.timestamp() * 1000)
 
 
-def test_who_waits_for_its_turn_asks_for_the_same_time_again() -> None:
-    for catch_up in ("latest", "all", "none"):
-        plan = Plan(3600, None, 0, catch_up)
-        plan.begin(MIDNIGHT_MS - 1)
-        now_ms = MIDNIGHT_MS + 5
-        for in_ms, waits_ms in ((700, 700), (0, AGAIN_MIN_MS), (RETRY_MS + 1, RETRY_MS)):
-            assert plan.due(None, now_ms) == MIDNIGHT_MS
-            plan.again(now_ms, in_ms)
-            assert plan.left_ms(now_ms) == waits_ms
-            now_ms += waits_ms
-        # The next time is not missed.
-        plan.again(MIDNIGHT_MS + HOUR_MS - 10, 700)
-        assert plan.left_ms(MIDNIGHT_MS + HOUR_MS - 10) == 10
+def test_times_of_an_interval_are_its_multiples() -> None:
+    ticks = Every(1000)
+    assert [ticks.newest(at) for at in (5000, 5001, 5999)] == [5000] * 3
+    assert [ticks.after(at) for at in (5000, 5001, 5999)] == [6000] * 3
 
 
-@pytest.mark.slow
-@FORMS
-@pytest.mark.parametrize("catch_up", ["latest", "none"])
-def test_a_time_is_run_for_when_the_winner_of_the_election_does_not_come(
-    form: str, catch_up: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    began = time.monotonic()
-    monkeypatch.setattr(schedules, "_now_ms", lambda: MIDNIGHT_MS - 100 + round((time.monotonic() - began) * 1000))
-    due: list[datetime] = []
-    kind: Any = tenure.StrategicLeaderElector if form == "blocking" else tenure.strategic.AsyncStrategicLeaderElector
-    with tenure.local() as coordinator, contextlib.ExitStack() as stack:
-        # This candidate never claims the name, like one whose process has died.
-        coordinator.register_candidate("job", tenure.strategic.CandidateInfo("dead", rank=0), ttl=600)
-        elector = kind(coordinator, ElectionOptions(node_id="me"), strategy=RankedStrategy(), rank=1, claim_timeout=0.2)
-        stack.callback(elector.close)
-        beside(form, elector, due.append, lambda _: eventually(lambda: due, WITHIN_S), every=3600, catch_up=catch_up)
-    assert due == [MIDNIGHT]
-
-
-def test_a_lease_that_is_lost_before_the_function_begins_leaves_the_time_to_be_asked_for_again(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    began = time.monotonic()
-    monkeypatch.setattr(schedules, "_now_ms", lambda: MIDNIGHT_MS - 100 + round((time.monotonic() - began) * 1000))
-    monkeypatch.setattr(schedules, "RETRY_MS", 100)
-    due: list[datetime] = []
-    lost: list[bool] = []
-    with FakeCoordinator(real_time=True) as coordinator:
-        elector = tenure.LeaderElector(coordinator)
-        may_begin = Run.may_begin
-
-        def lost_once(run: Any) -> bool:
-            if lost:
-                return may_begin(run)
-            lost.append(True)
-            coordinator.lose("job")
-            return may_begin(run)
-
-        monkeypatch.setattr(Run, "may_begin", lost_once)
-        with leader_scheduled(elector, "job", every=3600)(due.append):
-            eventually(lambda: due, WITHIN_S)
-    assert (due, lost) == ([MIDNIGHT], [True])
-
-
-@pytest.mark.parametrize(("catch_up", "expected_h"), [("latest", 2), ("all", 1), ("none", None)])
-def test_times_that_passed_during_a_run_are_missed(catch_up: Any, expected_h: int | None) -> None:
-    plan = Plan(3600, None, 0, catch_up)
-    plan.begin(MIDNIGHT_MS - 1)
-    assert plan.due(None, MIDNIGHT_MS) == MIDNIGHT_MS
-    ended = MIDNIGHT_MS + 2 * HOUR_MS + 5
-    plan.ran(ended)
-    expected = None if expected_h is None else MIDNIGHT_MS + expected_h * HOUR_MS
-    assert plan.due(MIDNIGHT_MS, ended) == expected
-    plan.sleep(ended, 0.0, failed=False)
-    assert plan.left_ms(ended) == HOUR_MS - 5
-    assert plan.due(ended - 5, MIDNIGHT_MS + 3 * HOUR_MS) == MIDNIGHT_MS + 3 * HOUR_MS
-
-
-@FORMS
-@pytest.mark.parametrize(("catch_up", "hours"), [("none", [0, 2]), ("latest", [0, 1, 2])])
-def test_a_run_that_takes_long_is_made_up_for_or_not(
-    form: str, catch_up: str, hours: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = [MIDNIGHT_MS - 1]
-    monkeypatch.setattr(schedules, "_now_ms", lambda: now[0])
-    monkeypatch.setattr(schedules, "NAP_S", 0.01)
-    due: list[datetime] = []
-
-    def work(at: datetime) -> None:
-        if not due:
-            now[0] += HOUR_MS
-        due.append(at)
-
-    def check(schedule: Any) -> None:
-        def rests() -> bool:
-            left: int = schedule._plan.left_ms(now[0])
-            return left > 0
-
-        eventually(rests, WITHIN_S)
-        now[0] += 6
-        eventually(lambda: due and rests(), WITHIN_S)
-        now[0] += HOUR_MS
-        eventually(lambda: due[-1].hour == 2, WITHIN_S)
-
-    kind: Any = tenure.LeaderElector if form == "blocking" else tenure.electors.AsyncLeaderElector
-    with tenure.local() as coordinator:
-        beside(form, kind(coordinator), work, check, every=3600, catch_up=catch_up)
-    assert due == [MIDNIGHT + timedelta(hours=hour) for hour in hours]
-
-
-@pytest.mark.parametrize("returns", ["future", "coroutine"])
-def test_work_that_would_come_after_the_lease_is_called_off_and_said(
-    returns: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    made: list[Any] = []
-    called = threading.Event()
-
-    async def coroutine(due: datetime) -> None:
-        raise AssertionError("ran without a lease")
-
-    @functools.wraps(coroutine)
-    def wrapped(due: datetime) -> Any:
-        made.append(coroutine(due))
-        called.set()
-        return made[-1]
-
-    def begin(due: datetime) -> Any:
-        made.append(Future())
-        called.set()
-        return made[-1]
-
-    function = begin if returns == "future" else wrapped
-    with tenure.local() as coordinator, leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(function):
-        assert called.wait(WITHIN_S)
-        eventually(lambda: "schedule.failed name=job" in caplog.text, WITHIN_S)
-    assert f"returned a {returns}" in caplog.text
-    if returns == "future":
-        assert all(future.cancelled() for future in made)
-
-
-def test_a_callable_that_gives_an_async_schedule_nothing_to_await_is_said(caplog: pytest.LogCaptureFixture) -> None:
-    async def main(coordinator: Any) -> None:
-        # A lambda is judged by what it returns.
-        nothing: Any = lambda due: None  # noqa: E731
-        async with leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=0.1)(nothing):
-            await asyncio.to_thread(eventually, lambda: "schedule.failed name=job" in caplog.text, WITHIN_S)
-
-    with tenure.local() as coordinator:
-        asyncio.run(main(coordinator))
-    assert "cannot await it" in caplog.text
+def test_times_of_a_cron_expression() -> None:
+    ticks = Cron("30 4 * * *", timezone.utc)
+    at = MIDNIGHT_MS + 4 * HOUR_MS + HOUR_MS // 2
+    assert [ticks.after(MIDNIGHT_MS + 7), ticks.after(at - 1), ticks.after(at)] == [at, at, at + 24 * HOUR_MS]
+    assert [ticks.newest(at + 5), ticks.newest(at), ticks.newest(at - 1)] == [at, at, at - 24 * HOUR_MS]
 
 
 def first_run(cron: str, zone: object = "UTC") -> str:
-    """The first time after noon of Saturday, 28 March 2026, the day before Europe's clocks change."""
-    noon_ms = round(datetime(2026, 3, 28, 12, tzinfo=timezone.utc).timestamp() * 1000)
+    """The first time after noon on Saturday, 28 March 2026, the day before Europe's clocks change."""
+    noon_ms = ms(datetime(2026, 3, 28, 12, tzinfo=timezone.utc))
     return f"{moment(Cron(cron, zone_of(zone)).after(noon_ms), timezone.utc):%Y-%m-%d %H:%M}"
 
 
@@ -239,3 +75,123 @@ def test_offset_of_the_local_zone_is_refused(monkeypatch: pytest.MonkeyPatch) ->
             assert zone_of(timezone.utc) is timezone.utc
     finally:
         time.tzset()
+
+
+# Daylight saving time.
+
+
+@ZONES
+@pytest.mark.parametrize("catch_up", ["latest", "none", "all"])
+def test_daily_schedule_runs_once_per_local_day_all_year(zone: str, catch_up: str) -> None:
+    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of(zone))
+    last_ms = now_ms = ms(datetime(2026, 1, 1, tzinfo=plan.zone))
+    moved = []
+    for day in range(1, 366):
+        waiting_since_ms, now_ms = now_ms, plan.after(now_ms)
+        assert decide(plan, last_ms, now_ms, [], waiting_since_ms) == Decision(now_ms, now_ms, [])
+        local = moment(last_ms := now_ms, plan.zone)
+        assert local.timetuple().tm_yday == day
+        if (local.hour, local.minute) != (2, 30):
+            moved.append((local.hour, local.minute))
+        # Each run takes 40 minutes, so one of them ends in the repeated hour.
+        now_ms += 40 * 60_000
+        assert decide(plan, last_ms, now_ms, [], now_ms) == Decision(None, last_ms, [])
+    # Lord Howe's clocks jump from 2:00 to 2:30. The others skip 2:30, so the job runs right after the change.
+    assert moved == ([] if zone == "Australia/Lord_Howe" else [(3, 0)])
+
+
+@pytest.mark.parametrize("catch_up", ["latest", "all"])
+def test_daily_time_is_caught_up_once_during_the_repeated_hour(catch_up: str) -> None:
+    yesterday, today, now, tomorrow = (
+        ms(datetime.fromisoformat(f"2026-10-{text}"))
+        for text in ("24 02:30+02:00", "25 02:30+02:00", "25 02:10+01:00", "26 02:30+01:00")
+    )
+    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of("Europe/Berlin"))
+    assert decide(plan, yesterday, now, [], now) == Decision(today, today, [])
+    assert decide(plan, today, now + HOUR_MS, [], now).due_ms is None
+    assert plan.after(now) == tomorrow
+
+
+# Catching up.
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "last", "due", "skipped"),
+    [
+        ("latest", 10, 15, [(11, 14)]),
+        ("latest", 14, 15, []),
+        ("all", 10, 11, []),
+        ("none", 10, None, [(11, 15)]),
+        *((catch_up, last, None, []) for catch_up in ("latest", "all", "none") for last in (15, 17)),
+    ],
+)
+def test_decision_of_a_worker_that_starts_after_hour_15(
+    catch_up: str, last: int, due: int | None, skipped: list[tuple[int, int]]
+) -> None:
+    now_ms = 15 * HOUR_MS + 60_000
+    decision = decide(Plan(3600, None, 0, catch_up), last * HOUR_MS, now_ms, [], now_ms)
+    assert decision.due_ms == (due and due * HOUR_MS)
+    assert decision.skipped == [Skip(first * HOUR_MS, end * HOUR_MS, "missed") for first, end in skipped]
+
+
+def test_worker_without_catch_up_leaves_a_recent_time_to_a_worker_that_was_waiting_for_it() -> None:
+    plan, patience_ms = Plan(3600, None, 60, "none"), 60_000 + MISSED_AFTER_MS
+    now_ms = HOUR_MS + patience_ms - 1
+    assert decide(plan, 0, now_ms, [], HOUR_MS + 1) == Decision(None, 0, [])
+    assert decide(plan, 0, now_ms, [], HOUR_MS - 1) == Decision(HOUR_MS, HOUR_MS, [])
+    assert decide(plan, 0, now_ms + 1, [], HOUR_MS + 1).skipped == [Skip(HOUR_MS, HOUR_MS, "missed")]
+
+
+def test_pauses_include_both_ends_and_a_loss_covers_everything_before_its_end() -> None:
+    gaps = gaps_of(Control([Pause(5000, 7000)]), [Loss(2.0, 3.0, 1)])
+    plan = Plan(1, None, 0, "all")
+    assert decide(plan, 0, 9000, gaps, 0) == Decision(4000, 4000, [Skip(1000, 3000, "lost_writes")])
+    assert decide(plan, 4000, 9000, gaps, 0) == Decision(8000, 8000, [Skip(5000, 7000, "paused")])
+
+
+# Multiples of half a minute, and their neighbours, because the mistakes are at the ends of a range.
+SPANS = st.builds(lambda halves, off: max(0, halves * 30_000 + off), st.integers(0, 12), st.integers(-1, 1))
+PLANS = st.builds(
+    lambda times, jitter, catch_up: Plan(*times, jitter, catch_up),
+    st.sampled_from([(60, None), (None, "0,1,2,5,11,12,20 * * * *")]),
+    st.sampled_from([0, 90]),
+    st.sampled_from(["latest", "all", "none"]),
+)
+GAPS = st.builds(
+    lambda start, length, reason: Gap(MIDNIGHT_MS + 3 * start, MIDNIGHT_MS + 3 * start + length, reason),
+    SPANS,
+    SPANS,
+    st.sampled_from(["paused", "lost_writes"]),
+)
+
+
+@settings(max_examples=200, deadline=None)
+@given(PLANS, st.lists(GAPS, max_size=3), st.lists(st.tuples(SPANS, st.booleans()), min_size=1, max_size=6))
+def test_every_time_up_to_the_cursor_has_run_or_is_in_exactly_one_skipped_range(
+    plan: Plan, gaps: list[Gap], wakeups: list[tuple[int, bool]]
+) -> None:
+    last_ms = now_ms = MIDNIGHT_MS
+    ran: list[int] = []
+    skipped: list[Skip] = []
+    for slept_ms, was_waiting in wakeups:
+        waiting_since_ms, now_ms = now_ms if was_waiting else now_ms + slept_ms, now_ms + slept_ms
+        while (decision := decide(plan, last_ms, now_ms, gaps, waiting_since_ms)).last_ms != last_ms:
+            assert last_ms < decision.last_ms <= now_ms
+            last_ms, skipped = decision.last_ms, skipped + decision.skipped
+            if decision.due_ms is not None:
+                assert plan.catch_up != "none" or decision.due_ms > waiting_since_ms
+                ran.append(decision.due_ms)
+        assert decision == Decision(None, last_ms, [])
+        # The cursor does not stay behind.
+        assert plan.after(last_ms) > now_ms - (plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0)
+
+    times = [MIDNIGHT_MS]
+    while (following := plan.after(times[-1])) <= last_ms:
+        times.append(following)
+    assert {*ran, *(end for each in skipped for end in (each.first_ms, each.last_ms))} <= set(times[1:])
+    assert len(ran) <= len(wakeups) or plan.catch_up == "all"
+    for due in times[1:]:
+        allowed = {gap.reason for gap in gaps if gap.after_ms < due <= gap.until_ms}
+        allowed = allowed or ({"ran"} if plan.catch_up == "all" else {"ran", "missed"})  # type: ignore[arg-type]
+        (fate,) = ["ran"] * ran.count(due) + [each.reason for each in skipped if each.first_ms <= due <= each.last_ms]
+        assert fate in allowed

@@ -1,91 +1,52 @@
-"""Schedules: which time is run for, by whom, and what is caught up. ``tests/contract/test_schedules.py`` covers every
-coordinator."""
+"""``tenure.scheduled``: its options, its function, and how it starts and stops."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
+import functools
 import sys
 import threading
-from datetime import datetime, timedelta, timezone
+from collections.abc import Iterator
+from concurrent.futures import Future
+from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
 
 import tenure
-import tenure.electors
-from tenure import UsageError, leader_scheduled
+import tenure.aio
+from tenure import UsageError
 from tenure.cluster.client.backend import raft_of
-from tenure.core.jobs import times as _schedule_times
-from tenure.core.jobs.times import Every, Plan, zone_of
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
-from tenure.jobs import schedule as schedules
-from tenure.testing import FakeCoordinator
-from tests.electors.stub_coordinator import StubCoordinator
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import AsyncJob, Job
+from tenure.jobs.records import HISTORY_LENGTH, History
+from tenure.jobs.storage import JobStorage
+from tenure.testing import FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting
+from tests.jobs.support_jobs import stored_keys
+from tests.jobs.support_schedules import (
+    FORMS,
+    NEVER,
+    PATIENCE_S,
+    PERIOD,
+    Timeline,
+    in_event_loop,
+    outcomes,
+    problem_ids,
+    serving,
+)
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
 
-HOUR_MS = 3_600_000
-# 2026-12-01 00:00 UTC.
-MIDNIGHT_MS = 1_796_083_200_000
+
+# Options.
 
 
-def test_the_times_of_an_interval_are_its_multiples() -> None:
-    ticks = Every(1000)
-    assert [ticks.newest(at) for at in (5000, 5001, 5999)] == [5000] * 3
-    assert [ticks.after(at) for at in (5000, 5001, 5999)] == [6000] * 3
-
-
-def test_the_times_of_a_cron_expression_are_in_utc() -> None:
-    ticks = _schedule_times.Cron("30 4 * * *", timezone.utc)
-    at = MIDNIGHT_MS + 4 * HOUR_MS + HOUR_MS // 2
-    assert [ticks.after(MIDNIGHT_MS + 7), ticks.after(at - 1), ticks.after(at)] == [at, at, at + 24 * HOUR_MS]
-    assert [ticks.newest(at + 5), ticks.newest(at), ticks.newest(at - 1)] == [at, at, at - 24 * HOUR_MS]
-
-
+@pytest.mark.shows("B6")
 @pytest.mark.parametrize(
-    ("catch_up", "last_h", "expected_h"),
-    [
-        ("latest", None, None),  # Nobody ran before: nothing was missed.
-        ("latest", -5, 0),
-        ("latest", 0, None),
-        ("latest", 2, None),  # A clock that was ahead has run for it.
-        ("all", None, None),
-        ("all", -5, -4),
-        ("all", 0, None),
-        ("none", None, None),
-        ("none", -5, None),
-    ],
-)
-def test_what_is_due_at_the_start(catch_up: Any, last_h: int | None, expected_h: int | None) -> None:
-    plan = Plan(3600, None, 0, catch_up)
-    plan.begin(MIDNIGHT_MS + 5)
-    last_ms = None if last_h is None else MIDNIGHT_MS + last_h * HOUR_MS
-    expected = None if expected_h is None else MIDNIGHT_MS + expected_h * HOUR_MS
-    assert plan.due(last_ms, MIDNIGHT_MS + 5) == expected
-
-
-@pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_it_sleeps_until_the_next_time_and_runs_for_it(catch_up: Any) -> None:
-    plan = Plan(3600, None, 60, catch_up)
-    plan.begin(MIDNIGHT_MS)
-    plan.sleep(MIDNIGHT_MS + 5, 0.5, failed=False)
-    assert plan.left_ms(MIDNIGHT_MS + 5) == HOUR_MS - 5 + 30_000
-    woken = MIDNIGHT_MS + HOUR_MS + 30_000
-    assert plan.left_ms(woken) == 0
-    assert plan.due(MIDNIGHT_MS, woken) == MIDNIGHT_MS + HOUR_MS
-    # After an outage: soon if times are caught up, otherwise at the next time.
-    plan.sleep(woken, 0.0, failed=True)
-    again = _schedule_times.RETRY_MS if catch_up != "none" else HOUR_MS - 30_000
-    assert plan.left_ms(woken) == again
-    assert plan.due(MIDNIGHT_MS, woken + 1) == (None if catch_up == "none" else MIDNIGHT_MS + HOUR_MS)
-
-
-@pytest.mark.parametrize(
-    ("given", "says"),
+    ("options", "message"),
     [
         ({}, "every="),
         ({"every": 1, "cron": "* * * * *"}, "cron="),
@@ -95,343 +56,260 @@ def test_it_sleeps_until_the_next_time_and_runs_for_it(catch_up: Any) -> None:
         ({"every": "1"}, "every"),
         ({"every": 1, "jitter": -1}, "jitter=-1 s"),
         ({"every": 1, "jitter": SCHEDULE_JITTER_MAX_MS / 1000 + 1}, "jitter="),
-        ({"every": 1, "catch_up": "some"}, "catch_up='some'"),
+        ({"every": 1, "catch_up": "some"}, "catch_up must be"),
         ({"every": 1, "name": "a b"}, "name"),
-        ({"every": 1, "name": "a" * 247}, "record"),
-        ({"every": 1, "elector": "group"}, "one leader at a time"),
+        ({"every": 1, "name": "a" * 101}, "name"),
+        ({"every": 1, "max_attempts": 2}, "no option max_attempts="),
+        ({"cron": "0 2 * * *", "timezone": "Mars/Olympus"}, "Europe/Berlin"),
+        *(({"cron": cron}, "cron") for cron in ("", "a b c d e", "0 0 30 2 *", "60 * * * *", 7)),
     ],
 )
-@pytest.mark.shows("B6")
-def test_what_makes_no_schedule_is_refused_at_once(given: dict[str, Any], says: str) -> None:
-    coordinator: Any = StubCoordinator()
-    grouped = given.pop("elector", None)
-    elector: Any = (tenure.LeaderGroupElector if grouped else tenure.LeaderElector)(coordinator)
-    with pytest.raises(UsageError, match=says):
-        leader_scheduled(elector, **{"name": "job", **given})
-
-
-@pytest.mark.parametrize("cron", ["", "a b c d e", "0 0 30 2 *", "60 * * * *", 7])
-def test_a_bad_cron_expression_is_refused(cron: Any) -> None:
-    coordinator: Any = StubCoordinator()
-    with pytest.raises(UsageError, match="cron"):
-        leader_scheduled(tenure.LeaderElector(coordinator), "job", cron=cron)
+def test_invalid_option_is_refused(tenure_fake: FakeCoordinator, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        tenure.scheduled(tenure_fake, **{"name": "job", **options})
 
 
 @pytest.mark.shows("B6")
-def test_both_ends_of_the_ranges_are_taken() -> None:
-    coordinator: Any = StubCoordinator()
-    elector = tenure.LeaderElector(coordinator)
+def test_limits_of_the_options_are_accepted(tenure_fake: FakeCoordinator) -> None:
     jitter = timedelta(milliseconds=SCHEDULE_JITTER_MAX_MS)
     for every_ms in (SCHEDULE_EVERY_MIN_MS, SCHEDULE_EVERY_MAX_MS):
-        leader_scheduled(elector, "a" * 246, every=timedelta(milliseconds=every_ms), jitter=jitter)
+        tenure.scheduled(tenure_fake, "a" * 100, every=timedelta(milliseconds=every_ms), jitter=jitter)
 
 
 @pytest.mark.shows("D7")
-def test_functions_that_do_not_fit_their_elector_are_refused() -> None:
-    async def work(due: datetime) -> None:
-        """Do nothing."""
-
-    coordinator: Any = StubCoordinator()
-    with pytest.raises(UsageError, match="coroutine"):
-        leader_scheduled(tenure.LeaderElector(coordinator), "job", every=1)(work)
+def test_kind_of_function_decides_between_threads_and_asyncio(tenure_fake: FakeCoordinator) -> None:
+    async def coroutine(due: datetime) -> None:
+        pass
 
     def plain(due: datetime) -> Any:
-        """A plain function."""
+        pass
 
-    with pytest.raises(UsageError, match="coroutine"):
-        leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=1)(plain)
+    def generator(due: datetime) -> Iterator[None]:
+        yield
 
-
-class Runs:
-    """The times a schedule ran for, and the record at each run."""
-
-    def __init__(self, coordinator: Any) -> None:
-        self._coordinator = coordinator
-        self.due: list[datetime] = []
-        self.marks: list[int] = []
-        self.fails = 0
-
-    def run(self, due: datetime) -> None:
-        self.marks.append(json.loads(self._coordinator.records.get("schedule:job").value)["last"])
-        self.due.append(due)
-        if len(self.due) <= self.fails:
-            raise ValueError("mine")
-
-    async def arun(self, due: datetime) -> None:
-        await asyncio.to_thread(self.run, due)
+    decorate = tenure.scheduled(tenure_fake, "job", every=1)
+    assert (type(decorate(coroutine)), type(decorate(plain))) == (AsyncJob, Job)
+    with pytest.raises(UsageError, match="does its work when it is called"):
+        decorate(generator)
+    with pytest.raises(UsageError, match="plain function"):
+        tenure.aio.scheduled(tenure_fake, "job", every=1)(plain)
 
 
-def mark(coordinator: Any, at_ms: int) -> None:
-    with coordinator.acquire("job") as lease:
-        coordinator.records.put("schedule:job", str(at_ms).encode(), lease=lease)
+def test_schedule_takes_no_submitted_runs(tenure_fake: FakeCoordinator) -> None:
+    with pytest.raises(UsageError, match="run_now"):
+        tenure.scheduled(tenure_fake, "job", every=1)(print).submit("a")
 
 
-@pytest.mark.parametrize(("catch_up", "times"), [("latest", [0]), ("all", [-2, -1, 0])])
-def test_what_was_missed_is_made_up_for(catch_up: Any, times: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "_now_ms", lambda: MIDNIGHT_MS + 5)
-    with tenure.local() as coordinator:
-        mark(coordinator, MIDNIGHT_MS - 3 * HOUR_MS)
-        runs = Runs(coordinator)
-        with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=3600, catch_up=catch_up)(runs.run):
-            eventually(lambda: len(runs.due) >= len(times), 20)
-        midnight = datetime(2026, 12, 1, tzinfo=timezone.utc)
-        assert runs.due == [midnight + timedelta(hours=hours) for hours in times]
-        assert runs.marks == [MIDNIGHT_MS + hours * HOUR_MS for hours in times]
+# The function.
 
 
-def test_a_run_that_raises_is_logged_and_not_repeated(caplog: pytest.LogCaptureFixture) -> None:
-    with tenure.local() as coordinator:
-        runs = Runs(coordinator)
-        runs.fails = 1
-        with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(runs.run):
-            eventually(lambda: len(runs.due) >= 3, 20)
-    assert runs.due == sorted(set(runs.due))
-    failed = [record for record in caplog.records if record.message.startswith("schedule.failed name=job")]
-    assert len(failed) == 1
+def test_function_gets_its_time_in_its_zone_and_holds_the_lease_of_its_name(tenure_fake: FakeCoordinator) -> None:
+    times, seen = Timeline(tenure_fake), []
+
+    def report(due: datetime) -> None:
+        leader = tenure_fake.state("job", consistent=True).leader
+        assert leader is not None
+        seen.append((times.number(due), str(due.tzinfo), tenure.assert_leader().token == leader.token))
+
+    with JobDriver(times.periodic(function=report, timezone="Asia/Seoul")) as driver:
+        driver.advance(2 * PERIOD)
+    assert seen == [(1, "Asia/Seoul", True), (2, "Asia/Seoul", True)]
+    assert tenure_fake.state("job", consistent=True).leader is None
 
 
-def test_a_function_that_exits_ends_that_run_alone(caplog: pytest.LogCaptureFixture) -> None:
-    due: list[datetime] = []
+@FORMS
+def test_each_time_runs_once_among_several_workers(coordinator: tenure.Coordinator, form: str) -> None:
+    ran: list[datetime] = []
+    options: dict[str, Any] = {"every": 0.1, "catch_up": "all"}
+    # Another lease time gives the second one a worker of its own.
+    with serving(form, coordinator, ran.append, **options):
+        with serving(form, coordinator, ran.append, lease_time=9, **options):
+            eventually(lambda: len(ran) >= 2, PATIENCE_S)
+        count = len(ran)
+        eventually(lambda: len(ran) > count, PATIENCE_S)
+    assert ran == [ran[0] + timedelta(milliseconds=100 * number) for number in range(len(ran))]
 
-    def command(at: datetime) -> None:
-        """End like the main function of a command line."""
-        due.append(at)
-        sys.exit(0)
 
-    with tenure.local() as coordinator, leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(command):
-        eventually(lambda: len(due) >= 2, 20)
-    assert "schedule.failed name=job" in caplog.text
+@pytest.mark.parametrize("error", [ValueError("mine"), SystemExit(0)], ids=repr)
+def test_error_fails_one_run_which_is_not_repeated(
+    tenure_fake: FakeCoordinator, error: BaseException, caplog: pytest.LogCaptureFixture
+) -> None:
+    times = Timeline(tenure_fake)
+
+    def fails_first(due: datetime) -> None:
+        times.note(due)
+        if len(times.ran) == 1:
+            raise error
+
+    with JobDriver(times.periodic(function=fails_first)) as driver:
+        driver.advance(3 * PERIOD)
+    assert (times.ran, outcomes(tenure_fake)) == ([1, 2, 3], ["failed", "completed", "completed"])
+    assert not tenure_fake.jobs.state("job").open
+    (logged,) = [record for record in caplog.records if record.message.startswith("job.failed name=job")]
+    assert logged.exc_info is not None
+    assert logged.exc_info[1] is error
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", ["blocking", "asyncio"])
-def test_a_cancellation_of_the_functions_own_ends_that_run_alone(form: str, caplog: pytest.LogCaptureFixture) -> None:
-    due: list[datetime] = []
+def test_exit_does_not_end_the_worker_thread(tenure_local: tenure.Coordinator) -> None:
+    with serving("blocking", tenure_local, lambda due: sys.exit(0), every=0.1):
+        eventually(lambda: outcomes(tenure_local)[:2] == ["failed"] * 2, PATIENCE_S)
 
-    async def cancelled(at: datetime) -> None:
-        due.append(at)
-        if len(due) == 1:
+
+@FORMS
+def test_cancellation_of_an_inner_task_fails_only_that_run(tenure_local: tenure.Coordinator, form: str) -> None:
+    ran: list[datetime] = []
+
+    async def cancelled_first(due: datetime) -> None:
+        ran.append(due)
+        if len(ran) == 1:
             inner = asyncio.ensure_future(waiting())
             inner.cancel()
             await inner
 
-    with tenure.local() as coordinator:
-        if form == "blocking":
-            elector = tenure.LeaderElector(coordinator)
-            with leader_scheduled(elector, "job", every=0.1)(lambda at: asyncio.run(cancelled(at))):
-                eventually(lambda: len(due) >= 3, 20)
-        else:
-            schedule = leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=0.1)(cancelled)
-
-            async def main() -> None:
-                async with schedule:
-                    await asyncio.to_thread(eventually, lambda: len(due) >= 3, 20)
-
-            asyncio.run(main())
-    failed = [record for record in caplog.records if record.message.startswith("schedule.failed name=job")]
-    assert len(failed) == 1
+    decorate = tenure.scheduled(tenure_local, "job", every=0.1)
+    blocking = decorate(lambda due: asyncio.run(cancelled_first(due)))
+    with blocking if form == "blocking" else in_event_loop(decorate(cancelled_first)):
+        eventually(lambda: len(ran) >= 2, PATIENCE_S)
+    assert outcomes(tenure_local)[:2] == ["failed", "completed"]
 
 
-@pytest.mark.shows("rule 5")
-def test_a_schedule_whose_task_is_cancelled_ends_with_its_function() -> None:
+@pytest.mark.shows("D7")
+@pytest.mark.parametrize("returns", ["future", "coroutine"])
+def test_work_that_would_continue_after_the_lease_fails_the_run(tenure_fake: FakeCoordinator, returns: str) -> None:
+    future: Future[None] = Future()
+
+    async def coroutine(due: datetime) -> None:
+        raise AssertionError("it ran without a lease")
+
+    @functools.wraps(coroutine)
+    def wrapped(due: datetime) -> Any:
+        return coroutine(due)
+
+    with JobDriver(
+        Timeline(tenure_fake).periodic(function=wrapped if returns == "coroutine" else lambda _: future)
+    ) as driver:
+        driver.advance(PERIOD)
+    assert outcomes(tenure_fake) == ["failed"]
+    assert ("awaitable" if returns == "coroutine" else "future") in str(tenure_fake.jobs.state("job").error)
+    assert future.cancelled() == (returns == "future")
+
+
+def test_schedule_that_always_fails_stores_a_count_instead_of_its_runs(tenure_fake: FakeCoordinator) -> None:
+    times, most_records = Timeline(tenure_fake, every=1), 0
+    tenure_fake.clock.advance(0.5)
+
+    def first_failure() -> None:
+        raise ValueError("first")
+
+    def later_failure() -> None:
+        raise OSError("later")
+
+    def fails_100_times(due: datetime) -> None:
+        times.note(due)
+        if len(times.ran) <= 100:
+            (first_failure if len(times.ran) == 1 else later_failure)()
+
+    with JobDriver(times.periodic(function=fails_100_times)) as driver:
+        for _ in range(10):
+            driver.advance(10)
+            most_records = max(most_records, len(stored_keys(tenure_fake, "job/run/", "job/queue/", "job/parked/")))
+        assert most_records <= 2 * HISTORY_LENGTH
+        history = without_loop(JobStorage(tenure_fake).read(History, "job"))
+        assert history is not None
+        assert (streak := history.failures) is not None
+        assert (streak.count, streak.first.error, streak.last.error) == (100, "ValueError: first", "OSError: later")
+        assert "in first_failure" in str(streak.first.traceback)
+        assert "in later_failure" in str(streak.last.traceback)
+        (problem,) = tenure_fake.jobs.problems()
+        assert (problem.id, problem.message) == ("job:failed", "The last 100 runs failed: OSError: later")
+        driver.advance(1)
+        assert (problem_ids(tenure_fake), tenure_fake.jobs.state("job").error) == ([], "OSError: later")
+
+
+# Starting and stopping.
+
+
+def test_schedule_can_be_started_only_once(tenure_local: tenure.Coordinator) -> None:
+    decorate = tenure.scheduled(tenure_local, "job", cron=NEVER)
+    with decorate(print) as started, pytest.raises(UsageError, match="started"):
+        started.start()
+    (closed := decorate(print)).close()
+    with pytest.raises(UsageError, match="closed"):
+        closed.start()
+
+
+@FORMS
+def test_function_that_closes_its_own_schedule_stops_the_catching_up(tenure_fake: FakeCoordinator, form: str) -> None:
+    times, returned = Timeline(tenure_fake), threading.Event()
+    with JobDriver(times.periodic(catch_up="all")):
+        pass
+    tenure_fake.clock.advance(5 * PERIOD)
+    decorate = tenure.scheduled(tenure_fake, "job", every=PERIOD, catch_up="all")
+
+    @decorate
+    def blocking(due: datetime) -> None:
+        times.note(due)
+        blocking.close()
+        returned.set()
+
+    @decorate
+    async def awaited(due: datetime) -> None:
+        times.note(due)
+        await awaited.close()
+        returned.set()
+
+    with blocking if form == "blocking" else in_event_loop(awaited):
+        assert returned.wait(PATIENCE_S)
+    assert (times.ran, outcomes(tenure_fake), times.skipped()) == ([1], ["completed"], [])
+
+
+def test_end_of_the_event_loop_cancels_the_function_and_releases_its_lease(tenure_local: tenure.Coordinator) -> None:
     ended: list[str] = []
 
-    async def main(coordinator: Any) -> None:
-        begun = asyncio.Event()
+    async def main() -> None:
+        began = asyncio.Event()
 
-        async def work(at: datetime) -> None:
-            begun.set()
+        @tenure.scheduled(tenure_local, "job", every=0.1)
+        async def work(due: datetime) -> None:
+            began.set()
             try:
                 await waiting()
             finally:
                 ended.append("cancelled")
 
-        schedule = leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=0.1)(work)
-        schedule.start()
-        await asyncio.wait_for(begun.wait(), 20)
-        assert schedule._task is not None
-        schedule._task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await schedule._task
+        work.start()
+        await asyncio.wait_for(began.wait(), PATIENCE_S)
 
-    with tenure.local() as coordinator:
-        asyncio.run(main(coordinator))
-        assert coordinator.state("job", consistent=True).leader is None
+    asyncio.run(main())
     assert ended == ["cancelled"]
-
-
-def test_an_outage_is_waited_for_and_made_up_for(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(_schedule_times, "RETRY_MS", 50)
-    now = [MIDNIGHT_MS + 5]
-    monkeypatch.setattr(schedules, "_now_ms", lambda: now[0])
-    coordinator = FakeCoordinator(real_time=True, timeout=0.1)
-    with coordinator:
-        mark(coordinator, MIDNIGHT_MS - HOUR_MS)
-        runs = Runs(coordinator)
-        schedule = leader_scheduled(tenure.LeaderElector(coordinator), "job", every=3600)(runs.run)
-        with coordinator.outage():
-            schedule.start()
-            eventually(lambda: "schedule.retry" in caplog.text, 20)
-            assert runs.due == []
-        now[0] += 100
-        eventually(lambda: runs.due, 20)
-        schedule.close()
-
-
-def test_a_schedule_is_closed_by_its_own_function_and_started_once() -> None:
-    with tenure.local() as coordinator:
-        done = threading.Event()
-
-        @leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)
-        def once(due: datetime) -> None:
-            once.close()
-            done.set()
-
-        once.close()
-        with pytest.raises(UsageError, match="closed"), once:
-            pass
-
-        @leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)
-        def again(due: datetime) -> None:
-            again.close()
-            done.set()
-
-        with again:
-            assert done.wait(20)
-            with pytest.raises(UsageError, match="started"):
-                again.start()
-
-
-def test_a_record_that_is_no_mark_ends_the_schedule(caplog: pytest.LogCaptureFixture) -> None:
-    with tenure.local() as coordinator:
-        coordinator.records.put("schedule:job", b"mine")
-        with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=0.1)(print):
-            eventually(lambda: "schedule.ended" in caplog.text, 20)
-    assert "not written by a schedule" in caplog.text
-    assert not [record for record in caplog.records if record.levelno > logging.ERROR]
-
-
-@pytest.mark.parametrize("form", ["blocking", "asyncio"])
-def test_a_schedule_that_is_closed_makes_up_for_nothing_more(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "_now_ms", lambda: MIDNIGHT_MS + 5)
-    due: list[datetime] = []
-    with tenure.local() as coordinator:
-        mark(coordinator, MIDNIGHT_MS - 50 * HOUR_MS)
-        if form == "blocking":
-
-            @leader_scheduled(tenure.LeaderElector(coordinator), "job", every=3600, catch_up="all")
-            def once(at: datetime) -> None:
-                due.append(at)
-                once.close()
-
-            once.start()
-            eventually(lambda: due, 20)
-            once.close()
-        else:
-
-            @leader_scheduled(tenure.electors.AsyncLeaderElector(coordinator), "job", every=3600, catch_up="all")
-            async def aonce(at: datetime) -> None:
-                due.append(at)
-                await aonce.close()
-                ran.set()
-
-            ran = asyncio.Event()
-
-            async def main() -> None:
-                async with aonce:
-                    await asyncio.wait_for(ran.wait(), 20)
-
-            asyncio.run(main())
-    assert len(due) == 1
+    eventually(lambda: tenure_local.state("job", consistent=True).leader is None, PATIENCE_S)
 
 
 @pytest.mark.shows("D5")
-def test_a_schedule_that_is_collected_on_the_io_thread_is_waited_for_by_nobody() -> None:
-    """The running function needs that thread to end."""
-    runs, go_on, left = threading.Event(), threading.Event(), threading.Event()
+def test_schedule_that_is_collected_on_the_io_thread_does_not_block_it(tenure_local: tenure.Coordinator) -> None:
+    """The running function needs that thread in order to finish."""
+    running, proceed, collected = threading.Event(), threading.Event(), threading.Event()
 
     def work(due: datetime) -> None:
-        runs.set()
-        go_on.wait(20)
+        running.set()
+        proceed.wait(PATIENCE_S)
 
-    def steps(coordinator: Any) -> Any:
-        with leader_scheduled(tenure.LeaderElector(coordinator), "job", every=SCHEDULE_EVERY_MIN_MS / 1000)(work):
+    def generator() -> Iterator[None]:
+        with tenure.scheduled(tenure_local, "job", every=0.1)(work):
             yield
 
-    with tenure.local() as coordinator:
-        suspended = [steps(coordinator)]
-        next(suspended[0])
-        assert runs.wait(20)
+    suspended = [generator()]
+    next(suspended[0])
+    assert running.wait(PATIENCE_S)
 
-        def drop() -> None:
-            suspended.clear()
-            left.set()
+    def drop() -> None:
+        suspended.clear()
+        collected.set()
 
-        raft_of(coordinator).dispatcher.post(drop)
-        try:
-            assert left.wait(20)
-        finally:
-            go_on.set()
-        eventually(lambda: coordinator.state("job").status == "free", 20, "the last run has ended")
-
-
-@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
-def test_a_daily_job_runs_once_each_local_day_over_both_clock_changes(zone: str) -> None:
-    plan = Plan(None, "30 2 * * *", 0, "all", zone_of(zone))
-    at_ms = round(datetime(2026, 1, 1, tzinfo=plan.zone).timestamp() * 1000)
-    end_ms = round(datetime(2027, 1, 1, tzinfo=plan.zone).timestamp() * 1000)
-    plan.begin(at_ms)
-    days, odd = [], []
-    while (due := plan.due(at_ms, end_ms - 1)) is not None:
-        local = datetime.fromtimestamp(due / 1000, plan.zone)
-        days.append(local.date())
-        if (local.hour, local.minute) != (2, 30):
-            odd.append((local.hour, local.minute))
-        at_ms = due
-    assert len(days) == len(set(days)) == 365
-    # Lord Howe's clocks go from 2:00 to 2:30; the others leave out 2:30, and the job runs when the new time begins.
-    assert odd == ([] if zone == "Australia/Lord_Howe" else [(3, 0)])
-
-
-@pytest.mark.parametrize("catch_up", ["latest", "all"])
-def test_a_daily_time_does_not_come_back_in_the_repeated_hour(catch_up: str) -> None:
-    yesterday, today, now, tomorrow = (
-        round(datetime.fromisoformat(f"2026-10-{text}").timestamp() * 1000)
-        for text in ("24 02:30+02:00", "25 02:30+02:00", "25 02:10+01:00", "26 02:30+01:00")
-    )
-    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of("Europe/Berlin"))
-    plan.begin(now)
-    assert plan.due(yesterday, now) == today
-    assert plan.due(now, now + 1000) is None, "after a run on request"
-    plan.sleep(now, 0.0, failed=False)
-    assert plan.left_ms(now) == tomorrow - now
-
-
-@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
-@pytest.mark.parametrize("catch_up", ["latest", "none"])
-def test_a_process_that_sleeps_between_daily_runs_runs_once_each_day(zone: str, catch_up: str) -> None:
-    plan = Plan(None, "30 2 * * *", 0, catch_up, zone_of(zone))
-    now_ms = round(datetime(2026, 1, 1, tzinfo=plan.zone).timestamp() * 1000)
-    plan.begin(now_ms)
-    last = None
-    for day in range(1, 366):
-        plan.sleep(now_ms, 0.0, failed=False)
-        now_ms += plan.left_ms(now_ms)
-        last = plan.due(last, now_ms)
-        assert last == now_ms
-        assert datetime.fromtimestamp(last / 1000, plan.zone).timetuple().tm_yday == day
-        # The run takes 40 minutes, so one of them ends in the repeated hour.
-        now_ms += 40 * 60_000
-
-
-def test_a_function_gets_its_time_in_its_time_zone() -> None:
-    seen: list[datetime] = []
-    with tenure.local() as coordinator:
-        elector = tenure.LeaderElector(coordinator)
-        with leader_scheduled(elector, "local", every=0.1, timezone="Asia/Seoul")(seen.append):
-            eventually(lambda: seen, 20.0, "it runs")
-    assert str(seen[0].tzinfo) == "Asia/Seoul"
-    with pytest.raises(tenure.UsageError, match="Europe/Berlin"):
-        leader_scheduled(elector, "nowhere", cron="0 2 * * *", timezone="Mars/Olympus")
+    raft_of(tenure_local).dispatcher.post(drop)
+    try:
+        assert collected.wait(PATIENCE_S)
+    finally:
+        proceed.set()
+    eventually(lambda: outcomes(tenure_local) == ["completed"], PATIENCE_S)
+    eventually(lambda: tenure_local.state("job").status == "free", PATIENCE_S)
