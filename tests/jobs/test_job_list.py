@@ -12,11 +12,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.jobs import verbs
 from tenure.integrations import _listing
-from tenure.jobs import schedule as schedules
+from tenure.jobs import admin
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, pages
+from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -27,7 +26,7 @@ HOUR = 3600
 
 @contextlib.contextmanager
 def a_job(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    with tenure.job(coordinator, "report", every=every, options=QUICK)(lambda run: work()):
+    with tenure.job(coordinator, "report", every=every, max_attempts=1)(lambda run: work()):
         yield "report"
 
 
@@ -35,7 +34,7 @@ def a_job(coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch
 def a_schedule(
     coordinator: tenure.Coordinator, every: float, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[str]:
-    with tenure.leader_scheduled(tenure.LeaderElector(coordinator), "report", every=every)(lambda due: work()):
+    with tenure.scheduled(coordinator, "report", every=every)(lambda due: work()):
         yield "report"
 
 
@@ -86,8 +85,7 @@ KINDS = {"job": a_job, "schedule": a_schedule, "celery": celery, "apscheduler": 
 
 
 @pytest.fixture(autouse=True)
-def _looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "NAP_S", 0.02)
+def _polls_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_listing, "LOOK_S", 0.02)
 
 
@@ -116,7 +114,7 @@ def test_work_is_listed_when_it_starts_and_runs_once_for_each_request(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_pause_leaves_times_out_until_resume(
+def test_pause_skips_times_until_resume(
     tenure_local: tenure.Coordinator, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     jobs, runs = tenure_local.jobs, list[None]()
@@ -166,7 +164,7 @@ def test_asyncio_scheduler_follows_a_request_on_its_loop_and_forgets_a_removed_j
     asyncio.run(main())
 
 
-def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_holds_up_no_later_one(
+def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_does_not_block_later_ones(
     tenure_fake: FakeCoordinator,
 ) -> None:
     ids: list[str] = []
@@ -177,34 +175,35 @@ def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_holds_up_no_lat
             raise OSError("no database")
         return pages([1, 2, 3])(run, after)
 
-    options = tenure.JobOptions(backoff=(DAY, DAY))
-    JobDriver(tenure.job(tenure_fake, "job", every=HOUR, each=items, options=options)(print)).advance(2 * HOUR)
+    with JobDriver(tenure.job(tenure_fake, "job", every=HOUR, each=items, backoff=(DAY, DAY))(print)) as driver:
+        driver.advance(2 * HOUR)
     state = tenure_fake.jobs.state("job")
     assert [run.outcome for run in state.runs] == ["completed", "waiting"]
     assert ([run.after for run in state.open], state.error) == ([2], "OSError: no database")
 
 
-@pytest.mark.parametrize("verb", ["state", "pause", "resume", "run_now"])
-def test_name_that_nobody_registered_is_refused(
-    tenure_local: tenure.Coordinator, verb: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("command", ["state", "pause", "resume", "run_now"])
+def test_unknown_name_is_refused(
+    tenure_local: tenure.Coordinator, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verbs, "REGISTERING_S", ())
+    monkeypatch.setattr(admin, "REGISTERING_S", ())
     with pytest.raises(tenure.UsageError, match="no job is registered as 'typo'"):
-        getattr(tenure_local.jobs, verb)("typo")
+        getattr(tenure_local.jobs, command)("typo")
     assert not list(tenure_local.records.list())
 
 
 def test_second_request_does_not_stop_the_first_one_but_a_new_pause_does() -> None:
     fake = FakeCoordinator()
-    verbs_in_turn: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str]
+    commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str]
 
     @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]))
     def job(run: Any, item: int) -> None:
-        verbs_in_turn.pop(0)("job")
+        commands.pop(0)("job")
         fake.clock.advance(1)
 
     with fake, JobDriver(job) as driver:
         fake.jobs.pause("job")
         fake.jobs.run_now("job")
         driver.advance(0)
-        assert [run.after for run in fake.jobs.state("job").open] == [2, None]
+        assert [run.after for run in fake.jobs.state("job").open] == [2]
+        assert fake.jobs.state("job").requested is False

@@ -1,75 +1,24 @@
-"""Jobs on real servers that crash, go back to a backup, or are full."""
+"""Jobs on servers that are full, refuse them, or may lose writes. ``test_lost_writes*.py`` has the crashes and restores."""
 
 from __future__ import annotations
 
 import contextlib
-import time
-from pathlib import Path
+from datetime import datetime
 
 import pytest
 
 import tenure
 from tenure.jobs import Run
-from tests.jobs.support_jobs import QUICK, Service, only, states
-from tests.stores.support_servers import Postgres, Redis
+from tenure.jobs.storage.access import Access
+from tests.jobs.support_jobs import QUICK
+from tests.jobs.support_schedules import NEVER, PATIENCE_S, periodic, problem_ids
+from tests.stores.support_postgresql import DurablePostgres
+from tests.stores.support_servers import Redis
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
-from tests.system.test_backup import said
-
-SHORT = tenure.JobOptions(lease_time=1, poll=0.05)
-
-
-@pytest.mark.long
-@pytest.mark.shows("K13")
-@pytest.mark.timeout(120)
-def test_run_from_a_backup_waits_for_a_person(tmp_path: Path) -> None:
-    service = Service()
-
-    def bill(run: Run) -> None:
-        run.step("charge", lambda key: service.charge(run.id, key))
-
-    with NodeGroup(tmp_path, 1) as group:
-        with tenure.connect(group.endpoints) as before:
-            job = tenure.job(before, "job", options=SHORT)(bill)
-            job.submit("a")
-            said(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
-            assert job.run("a").state == "done"
-        (node,) = group.nodes
-        node.kill()
-        node.data_dir = tmp_path / "restored"
-        said(
-            ["snapshot", "restore", "backup", "--listen", node.address, "--single", "--data-dir", str(node.data_dir)],
-            tmp_path,
-        )
-        group.start()
-        group.wait_ready()
-        with tenure.connect(group.endpoints) as after, tenure.job(after, "job", options=SHORT)(bill):
-            eventually(lambda: states(after) == {"a": "failed"}, 60)
-            assert ("backup" in str(only(after).error), service.effects) == (True, {"a": 1})
-            after.jobs.retry("job", "a")
-            eventually(lambda: not states(after), 20)
-
-
-@pytest.mark.shows("K13")
-@pytest.mark.parametrize("kind", ["postgresql", pytest.param("redis", marks=pytest.mark.long)])
-@pytest.mark.timeout(120)
-def test_times_during_a_crash_of_the_store_go_on_the_list(kind: str) -> None:
-    ran: list[str] = []
-    server = Postgres() if kind == "postgresql" else Redis("appendonly yes", "appendfsync always")
-    with server.running(), tenure.connect(f"{server.url}?grace=0.5", timeout=2) as coordinator:
-        with tenure.job(coordinator, "job", every=0.2, options=SHORT)(lambda run: ran.append(run.id)):
-            eventually(lambda: ran, 30)
-            server.stop()
-            down, before = time.time(), len(ran)
-            eventually(lambda: time.time() > down + 0.5, 5)
-            server.start()
-            eventually(lambda: len(ran) > before + 1, 60)
-        (listed,) = [run for run in coordinator.jobs.state("job").stuck if "the times from" in str(run.error)]
-        assert (listed.state, listed.id in ran, len(ran)) == ("failed", False, len(set(ran)))
 
 
 def fill(coordinator: tenure.Coordinator) -> list[str]:
-    """Use up a raft group's room for records, to the last byte."""
+    """Use up a Raft group's room for records, to the last byte."""
     keys: list[str] = []
     for size in (1 << 16, 1 << 12, 1 << 8, 1 << 4, 0):
         with contextlib.suppress(tenure.Unavailable):
@@ -86,52 +35,66 @@ def test_full_records_delay_a_step_and_leave_no_doubt(when: str, monkeypatch: py
     with tenure.local() as coordinator:
         filled: list[str] = []
 
-        def make_room() -> None:
-            coordinator.records.delete(filled.pop(0))
-
         def charge(key: str) -> str:
             calls.append(key)
             if when == "after the call":
                 filled.extend(fill(coordinator))
             return "x" * 1000
 
-        @tenure.job(coordinator, "job", options=QUICK)
+        @tenure.job(coordinator, "job", **QUICK)
         def job(run: Run) -> None:
             if when == "before the intent" and not filled:
                 filled.extend(fill(coordinator))
             assert run.step("charge", charge) == "x" * 1000
 
-        async def while_the_sender_waits(seconds: float) -> None:
+        async def make_room_during_the_wait(storage: Access, seconds: float) -> None:
             assert len(calls) == (when == "after the call")
-            make_room()
+            coordinator.records.delete(filled.pop(0))
 
-        monkeypatch.setattr(job._ledger, "sleep", while_the_sender_waits)
-        assert job.run("a").state != "done"
-        assert (job.run("a").state, len(calls)) == ("done", 1)
-
-
-@pytest.mark.long
-@pytest.mark.shows("K13")
-@pytest.mark.timeout(120)
-def test_time_whose_run_the_store_has_forgotten_goes_on_the_list() -> None:
-    """The process outlives the store, so it knows that it has submitted the time. That does not mean that the run has finished."""
-    tried: list[str] = []
-
-    def fails(run: Run) -> None:
-        tried.append(run.id)
-        raise OSError
-
-    with Redis().running() as server, tenure.connect(f"{server.url}?grace=0.5", timeout=2) as coordinator:
-        with tenure.job(coordinator, "job", every=1, options=SHORT)(fails):
-            eventually(lambda: tried, 30)
-            server.ask("SAVE")
-            saved = {run.id for run in coordinator.jobs.runs("job")}
-            eventually(lambda: set(tried) - saved, 30)
-            forgotten = min(set(tried) - saved)
-            server.restart()
-            eventually(lambda: coordinator.ready() and _times_in_doubt(coordinator), 30)
-        assert _times_in_doubt(coordinator)[0].split()[3] <= forgotten
+        monkeypatch.setattr(Access, "sleep", make_room_during_the_wait)
+        assert (job.run("a").state, len(calls), len(filled) > 0) == ("done", 1, True)
 
 
-def _times_in_doubt(coordinator: tenure.Coordinator) -> list[str]:
-    return [run.error for run in coordinator.jobs.runs("job") if run.error and run.error.startswith("the times from")]
+@pytest.mark.parametrize("refused_s", [0, pytest.param(3, marks=pytest.mark.long)])
+def test_schedule_resumes_after_postgresql_has_refused_its_role(
+    refused_s: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    ran: list[datetime] = []
+    with DurablePostgres().running() as server:
+        url = server.new_role(server.url)
+        role = url.partition("//")[2].partition("@")[0]
+        with (
+            tenure.connect(url, timeout=1) as coordinator,
+            periodic(coordinator, "schedule", ran.append, every=0.1, lease_time=1),
+        ):
+            eventually(lambda: ran, PATIENCE_S)
+            caplog.clear()
+            server.ask(f"ALTER ROLE {role} NOLOGIN")
+            server.ask(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'")
+            until = coordinator.monotonic() + refused_s
+            eventually(lambda: "job.retry" in caplog.text and coordinator.monotonic() > until, PATIENCE_S)
+            count = len(ran)
+            server.ask(f"ALTER ROLE {role} LOGIN")
+            eventually(lambda: len(ran) > count + 2, PATIENCE_S)
+            eventually(lambda: not problem_ids(coordinator), PATIENCE_S)
+    assert ran == sorted(set(ran))
+
+
+def test_worker_warns_at_the_start_about_jobs_that_do_not_accept_lost_writes(caplog: pytest.LogCaptureFixture) -> None:
+    with Redis().running() as server, contextlib.ExitStack() as stack:
+        redis, local = (
+            stack.enter_context(tenure.connect(f"{server.url}?grace=0.1")),
+            stack.enter_context(tenure.local()),
+        )
+        for coordinator, job in (
+            (local, tenure.job(local, "durable")(print)),
+            (redis, tenure.job(redis, "accepts", accept_lost_writes=True)(print)),
+            (redis, tenure.scheduled(redis, "schedule", cron=NEVER)(print)),
+            (redis, tenure.job(redis, "strict")(print)),
+        ):
+            stack.enter_context(job)
+            eventually(lambda jobs=coordinator.jobs, name=job.name: name in jobs.names(), PATIENCE_S)  # type: ignore[misc]
+        eventually(lambda: "job.may_lose_writes" in caplog.text, PATIENCE_S)
+    (warning,) = [record.message for record in caplog.records if record.message.startswith("job.may_lose_writes")]
+    assert warning.startswith("job.may_lose_writes name=strict store=redis")
+    assert "accept_lost_writes=True" in warning
