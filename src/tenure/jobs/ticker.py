@@ -186,7 +186,10 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
     if run is None or job.stopping.is_set():
         return Outcome("taken")
     previous = None if cursor.newest is None else await storage.load(job.name, slot(cursor.newest))
-    if previous is not None and previous.state in ("ready", "running"):
+    if previous is not None and previous.finished:
+        # Its worker may have died before it could add the run to the history.
+        storage.note_for_history(previous)
+    elif previous is not None and previous.state in ("ready", "running"):
         refusal = await why_not(job, worker, previous)
         if refusal is None and previous.wake_at is None:
             return await attempt(job, worker, previous, resources)

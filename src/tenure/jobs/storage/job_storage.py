@@ -163,8 +163,7 @@ class JobStorage(Access):
     def report(self, run: RunRecord, event: states.Event, cause: BaseException | None = None) -> None:
         """Log a transition that has been saved, and note a finished run for the history."""
         job, id, attempts = run.job, run.id, run.current.attempts
-        if run.finished and run.parent is None:
-            self.shared.unrecorded[job].append(states.summary(run))
+        self.note_for_history(run)
         if event in ("claimed", "requeued"):
             return
         if run.state == "failed":
@@ -177,6 +176,11 @@ class JobStorage(Access):
             log.info("job.done name=%s id=%s", job, id)
         elif run.state == "cancelled":
             log.info("job.cancelled name=%s id=%s", job, id)
+
+    def note_for_history(self, run: RunRecord) -> None:
+        """If the run has finished, the next ``record_history`` adds it, unless the history has it already."""
+        if run.finished and run.parent is None:
+            self.shared.unrecorded[run.job].append(states.summary(run))
 
     async def discard(self, run: RunRecord) -> bool:
         """Delete a run and its entry, unless the run has changed since it was read."""
