@@ -194,7 +194,7 @@ def test_unknown_name_is_refused(
 
 def test_second_request_does_not_stop_the_first_one_but_a_new_pause_does() -> None:
     fake = FakeCoordinator()
-    commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str]
+    commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str, str]
 
     @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]))
     def job(run: Any, item: int) -> None:
@@ -206,4 +206,8 @@ def test_second_request_does_not_stop_the_first_one_but_a_new_pause_does() -> No
         fake.jobs.run_now("job")
         driver.advance(0)
         assert [run.after for run in fake.jobs.state("job").open] == [2]
-        assert fake.jobs.state("job").requested is False
+        driver.advance(HOUR)
+        assert (len(commands), fake.jobs.state("job").requested, fake.jobs.problems()) == (4, True, [])
+        fake.jobs.resume("job")
+        driver.advance(0)
+        assert [run.outcome for run in fake.jobs.state("job").runs] == ["completed"] * 2

@@ -126,6 +126,20 @@ def test_request_runs_during_a_pause_and_replaces_no_scheduled_time(tenure_fake:
     assert (times.ran[1:], times.skipped()) == ([1, 1 + 0.001 / PERIOD], [])
 
 
+@pytest.mark.parametrize("command", ["resume", "run_now"])
+def test_pause_holds_back_an_earlier_request(tenure_fake: FakeCoordinator, command: str) -> None:
+    ran: list[datetime] = []
+    with JobDriver(periodic(tenure_fake, "schedule", ran.append, cron=NEVER)) as driver:
+        tenure_fake.jobs.run_now("job")
+        tenure_fake.jobs.pause("job")
+        driver.advance(3600)
+        assert (ran, tenure_fake.jobs.problems()) == ([], [])
+        getattr(tenure_fake.jobs, command)("job")
+        assert tenure_fake.jobs.problems() == []
+        driver.advance(0)
+    assert len(ran) == 1
+
+
 @FORMS
 def test_request_during_a_run_starts_another_one_after_it(tenure_local: tenure.Coordinator, form: str) -> None:
     began, proceed, jobs = threading.Semaphore(0), threading.Semaphore(0), tenure_local.jobs

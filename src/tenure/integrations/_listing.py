@@ -156,7 +156,8 @@ class SchedulerListing:
             cursor, next_ms = self._cursors[name], None if entry.next_run is None else ms_of(entry.next_run.timestamp())
             if abs((next_ms or 0) - (cursor.next_ms or 0)) > NEXT_STEP_MS:
                 await self._write_cursor(name, replace(cursor, next_ms=next_ms))
-            if entry.run is not None and storage.control(name).requested_ms > cursor.followed_ms:
+            control = storage.control(name)
+            if entry.run is not None and control.requested_ms > cursor.followed_ms and not control.request_is_paused:
                 await self._follow(name, entry.run, lease)
 
     async def _follow(self, name: str, run: Callable[[], object], lease: Lease) -> None:

@@ -237,8 +237,12 @@ class AsyncJobs:
         def change(control: Control) -> None:
             if lowest is not None:
                 control.below = lowest
-            elif not control.paused:
-                control.pauses = [*control.pauses, Pause(ms_of(self._storage.now()))][-PAUSES_KEPT:]
+            elif not control.request_is_paused:
+                start_ms = max(ms_of(self._storage.now()), control.requested_ms + 1)
+                if control.paused:
+                    # A requested run bypasses the current pause, so it takes a new one to stop that run.
+                    control.pauses[-1].end_ms = start_ms
+                control.pauses = [*control.pauses, Pause(start_ms)][-PAUSES_KEPT:]
 
         await self._storage.change_control(name, change)
 
@@ -254,7 +258,7 @@ class AsyncJobs:
         await self._storage.change_control(name, change)
 
     async def run_now(self, name: str) -> None:
-        """Ask for one more run of a scheduled job, even during a pause. It has new idempotency keys.
+        """Ask for one more run of a scheduled job, even during a pause, until ``pause`` is called again. It has new idempotency keys.
 
         If a run is in progress, the new one follows it. If no worker has the job, the first one to start it runs it immediately. Requests
         that are made before the run begins count as one. Raises as ``pause``, and for a job without a schedule.
@@ -264,9 +268,9 @@ class AsyncJobs:
         followed_ms = (await self._storage.read(Cursor, name) or Cursor()).followed_ms
 
         def change(control: Control) -> None:
-            if control.requested_ms <= followed_ms:
+            if control.requested_ms <= followed_ms or control.request_is_paused:
                 # The run is named after this time, or the millisecond after it.
-                control.requested_ms = max(ms_of(self._storage.now()), followed_ms + 2)
+                control.requested_ms = max(ms_of(self._storage.now()), followed_ms + 2, control.paused_since_ms or 0)
 
         await self._storage.change_control(name, change)
 

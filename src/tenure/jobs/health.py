@@ -155,7 +155,8 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Finding]:
     if job.next_ms is not None and now - max(job.next_ms, resumed_ms) / 1000 > patience_s:
         blocked = ", because an earlier run is still in progress" if running else ""
         yield Finding("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
-    if job.requested and now - job.control.requested_ms / 1000 > patience_s:
+    requested = job.requested and not job.control.request_is_paused
+    if requested and now - max(job.control.requested_ms, resumed_ms) / 1000 > patience_s:
         yield Finding("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 

@@ -315,6 +315,11 @@ class Control(Stored):
     def paused(self) -> bool:
         return self.paused_since_ms is not None
 
+    @property
+    def request_is_paused(self) -> bool:
+        """A request bypasses only the pause during which it was made."""
+        return self.requested_ms < (self.paused_since_ms or 0)
+
     def holds_back(self, version: int, bypassed_pause: int | None = None) -> bool:
         """Whether a worker with this version of the job must leave a run alone."""
         return version < self.below or self.paused_since_ms not in (None, bypassed_pause)

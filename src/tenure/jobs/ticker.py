@@ -167,7 +167,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     if decision.due_ms is not None:
         run = job.new_run(run_id(decision.due_ms))
         run.due_ms = decision.due_ms
-    elif control.requested_ms > cursor.followed_ms and job.version >= control.below:
+    elif control.requested_ms > cursor.followed_ms and not control.request_is_paused and job.version >= control.below:
         # Every worker chooses the same id, and it is never that of a scheduled time.
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
