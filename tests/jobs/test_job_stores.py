@@ -83,7 +83,7 @@ def test_schedule_resumes_after_postgresql_has_refused_its_role(
 def test_worker_warns_at_the_start_about_jobs_that_do_not_accept_lost_writes(caplog: pytest.LogCaptureFixture) -> None:
     with Redis().running() as server, contextlib.ExitStack() as stack:
         redis, local = (
-            stack.enter_context(tenure.connect(f"{server.url}?grace=0.1")),
+            stack.enter_context(tenure.connect(f"{server.url}?grace=0.5")),
             stack.enter_context(tenure.local()),
         )
         for coordinator, job in (

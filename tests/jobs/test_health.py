@@ -1,0 +1,275 @@
+"""``coordinator.jobs.problems()``: each kind of problem appears, keeps its id, and clears."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import Run, health
+from tenure.jobs.health import LATE_S, LONG_LEAST_S, LONG_WITHOUT_HISTORY_S, RETRYING_S
+from tenure.jobs.records import Duplicate, Intent
+from tenure.jobs.status import RECORDS_READ, read_status
+from tenure.jobs.storage import JobStorage
+from tenure.testing import Crash, FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, pages, states, stepping
+from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def ids_after(coordinator: tenure.Coordinator, seconds: float) -> list[str]:
+    """The ids of the problems if nothing changes for this long."""
+    storage = JobStorage(coordinator)
+    return [each.id for each in health.problems(without_loop(read_status(storage)), storage.now() + seconds)]
+
+
+def lasting(fake: FakeCoordinator, advance: Callable[[float], object], id: str) -> str:
+    """Check that this is the only problem, and that its id and its start stay the same. Returns its message."""
+    # Stored times are rounded to milliseconds, perhaps upwards.
+    advance(0.001)
+    (before,) = fake.jobs.problems()
+    advance(7)
+    (after,) = fake.jobs.problems()
+    assert (before.id, after.id, f"{after.job}:{after.kind}", after.since) == (id, id, id, before.since)
+    return after.message
+
+
+@contextlib.contextmanager
+def hanging(make: Callable[[Callable[[Any], None]], Any]) -> Iterator[tuple[Any, list[Any]]]:
+    """Serve a job whose function hangs until the end of the block. Yields the job, and the calls that have begun."""
+    began, proceed = list[Any](), threading.Event()
+
+    def hang(argument: Any) -> None:
+        began.append(argument)
+        proceed.wait()
+
+    with make(hang) as job:
+        try:
+            yield job, began
+        finally:
+            proceed.set()
+
+
+@KINDS
+def test_work_that_is_being_done_or_paused_is_no_problem(tenure_fake: FakeCoordinator, kind: str) -> None:
+    assert problem_ids(tenure_fake) == []
+    with JobDriver(Timeline(tenure_fake).periodic(kind)) as driver:
+        for command in (tenure_fake.jobs.run_now, tenure_fake.jobs.pause, tenure_fake.jobs.resume):
+            command("job")
+            assert problem_ids(tenure_fake) == []
+            driver.advance(5 * PERIOD)
+            assert problem_ids(tenure_fake) == []
+
+
+@pytest.mark.parametrize("command", ["retry", "cancel"])
+def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoordinator, command: str) -> None:
+    bad = {"a", "b"}
+    with JobDriver(tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / (run.id not in bad))) as driver:
+        driver.run("a")
+        message = lasting(tenure_fake, lambda s: (driver.advance(s), driver.run("b"), driver.run("c")), "job:failed")
+        assert message == "2 runs have failed, such as a: ZeroDivisionError: division by zero"
+        for id in "ab":
+            assert problem_ids(tenure_fake) == ["job:failed"]
+            bad.remove(id)
+            getattr(tenure_fake.jobs, command)("job", id)
+            driver.advance(0)
+        assert problem_ids(tenure_fake) == []
+
+
+def test_failed_item_is_a_problem_although_its_loop_is_done(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages([0, 1]), max_attempts=1)(lambda run, item: 1 / item)
+    with JobDriver(job) as driver:
+        assert driver.run("a").state == "done"
+        assert "Run a:0 has failed" in lasting(tenure_fake, driver.advance, "job:failed")
+
+
+def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordinator) -> None:
+    with JobDriver(stepping(tenure_fake, str), Crash("after")) as driver:
+        driver.run("a")
+        assert "'charge' may or may not have happened" in lasting(tenure_fake, driver.advance, "job:in_doubt")
+        tenure_fake.jobs.resolve("job", "a", done=True)
+        driver.advance(0)
+        assert problem_ids(tenure_fake) == []
+
+
+def test_retrying_becomes_a_problem_after_a_minute(tenure_fake: FakeCoordinator) -> None:
+    divisor = [0]
+    with JobDriver(tenure.job(tenure_fake, "job", backoff=(20, 20))(lambda run: 1 / divisor[0])) as driver:
+        driver.run("a")
+        driver.advance(RETRYING_S - 1)
+        assert problem_ids(tenure_fake) == []
+        driver.advance(2)
+        assert "Run a keeps failing: ZeroDivisionError" in lasting(tenure_fake, driver.advance, "job:retrying")
+        divisor[0] = 1
+        driver.advance(20)
+        assert problem_ids(tenure_fake) == []
+
+
+def test_possible_duplicate_is_a_problem_until_it_is_dismissed(tenure_fake: FakeCoordinator) -> None:
+    storage = JobStorage(tenure_fake)
+    with JobDriver(stepping(tenure_fake, str)) as driver:
+        call = Duplicate("job", "a", "charge", "key", Intent(1, "frozen", storage.now()), storage.now())
+        without_loop(storage.add_duplicate(call))
+        assert "may have happened twice" in lasting(tenure_fake, driver.advance, "job:duplicate")
+        assert tenure_fake.jobs.dismiss_duplicates("job") == 1
+        assert problem_ids(tenure_fake) == []
+
+
+@pytest.mark.parametrize("key", ["job/about/job", "job/control/job", "job/history/job", "job/queue/job/1.0.a"])
+@pytest.mark.parametrize("value", [b"mine", b'{"format":1}', b'{"format":99}'])
+def test_unreadable_record_is_a_problem_and_hides_no_other(
+    tenure_fake: FakeCoordinator, key: str, value: bytes
+) -> None:
+    tenure.job(tenure_fake, "other")(print).submit("a")
+    tenure_fake.records.put(key, value)
+    assert problem_ids(tenure_fake) == ["job:unreadable", "other:no_worker"]
+    tenure_fake.records.delete(key)
+    assert problem_ids(tenure_fake) == ["other:no_worker"]
+
+
+# Work that is not being done.
+
+
+@KINDS
+@pytest.mark.parametrize(
+    "times", [{"every": 1}, {"every": 300 * DAY}, {"cron": NEVER, "timezone": "Asia/Seoul"}], ids=str
+)
+def test_schedule_without_a_worker_is_a_problem_before_its_next_time(
+    tenure_fake: FakeCoordinator, kind: str, times: dict[str, Any]
+) -> None:
+    job = periodic(tenure_fake, kind, str, **times)
+    with JobDriver(job):
+        assert problem_ids(tenure_fake) == []
+    tenure_fake.clock.advance(0)
+    assert "No worker has this job" in lasting(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
+    with JobDriver(job) as driver:
+        driver.advance(0)
+        assert problem_ids(tenure_fake) == []
+
+
+def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, str)
+    job.run("a")
+    assert problem_ids(tenure_fake) == []
+    job.submit("b")
+    assert (
+        lasting(tenure_fake, tenure_fake.clock.advance, "job:no_worker") == "Run b is waiting. No worker has this job."
+    )
+    tenure_fake.jobs.pause("job")
+    assert ids_after(tenure_fake, DAY) == []
+    tenure_fake.jobs.resume("job")
+    assert ids_after(tenure_fake, LATE_S + 1) == ["job:no_worker", "job:overdue"]
+    job.run("b")
+    assert problem_ids(tenure_fake) == []
+
+
+@pytest.mark.parametrize("cause", ["newer run", "pause below"])
+def test_workers_with_too_low_a_version_do_not_count(tenure_fake: FakeCoordinator, cause: str) -> None:
+    with JobDriver(stepping(tenure_fake, str, version=1)) as driver:
+        if cause == "pause below":
+            tenure_fake.jobs.pause("job", below=2)
+        stepping(tenure_fake, str, version=2 if cause == "newer run" else 1).submit("a")
+        assert "has version 1, and it needs 2" in lasting(tenure_fake, driver.advance, "job:no_worker")
+        with JobDriver(stepping(tenure_fake, str, version=2)) as newer:
+            newer.advance(0)
+            assert (problem_ids(tenure_fake), states(tenure_fake)) == ([], {})
+
+
+@pytest.mark.parametrize("work", ["submitted run", "scheduled time", "request"])
+def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoordinator, work: str) -> None:
+    times = Timeline(tenure_fake)
+    timing = {"submitted run": {}, "scheduled time": {"every": PERIOD}, "request": {"cron": NEVER}}[work]
+    job = tenure.job(tenure_fake, "job", **timing)(str)  # type: ignore[arg-type]
+    with JobDriver(job) as driver:
+        # The driver keeps its lease, but does nothing while only the clock moves.
+        tenure_fake.clock.advance(times.every - 1)
+        if work == "submitted run":
+            job.submit("a")
+        elif work == "request":
+            tenure_fake.jobs.run_now("job")
+        tenure_fake.clock.advance(LATE_S - 1)
+        assert problem_ids(tenure_fake) == []
+        tenure_fake.clock.advance(2)
+        assert "started" in lasting(tenure_fake, tenure_fake.clock.advance, "job:overdue")
+        driver.advance(0)
+        assert problem_ids(tenure_fake) == []
+
+
+@pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
+def test_schedule_whose_name_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoordinator, catch_up: str) -> None:
+    times = Timeline(tenure_fake)
+    with JobDriver(times.periodic(catch_up=catch_up)) as driver:
+        held = tenure_fake.acquire("job", lease_time=3600)
+        assert held is not None
+        driver.advance(4 * PERIOD)
+        assert (times.ran, problem_ids(tenure_fake)) == ([], ["job:overdue"])
+        held.release()
+        driver.advance(PERIOD)
+        assert (times.ran[-1], problem_ids(tenure_fake)) == (5, [])
+
+
+def test_jitter_is_not_late(tenure_fake: FakeCoordinator) -> None:
+    with JobDriver(Timeline(tenure_fake).periodic(jitter=600)):
+        assert ids_after(tenure_fake, PERIOD + 600 + LATE_S - 2) == []
+        assert ids_after(tenure_fake, PERIOD + 600 + LATE_S) == ["job:overdue"]
+
+
+@pytest.mark.parametrize("count", [1, 19, 20, RECORDS_READ + 2])
+def test_any_number_of_hung_runs_takes_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
+    with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):
+        for number in range(count):
+            job.submit(str(number))
+        eventually(lambda: len(began) == count, PATIENCE_S)
+        assert problem_ids(tenure_local) == []
+        eventually(lambda: ids_after(tenure_local, LONG_WITHOUT_HISTORY_S + 1) == ["job:too_long"], PATIENCE_S)
+    assert ids_after(tenure_local, DAY) == []
+
+
+def test_runs_behind_a_hung_run_are_overdue(tenure_local: tenure.Coordinator) -> None:
+    with hanging(tenure.job(tenure_local, "job", concurrency=1)) as (job, began):
+        job.submit("a")
+        eventually(lambda: began, PATIENCE_S)
+        job.submit("b")
+        assert ids_after(tenure_local, LATE_S + 1) == ["job:overdue"]
+
+
+@KINDS
+@pytest.mark.parametrize(
+    ("times", "expected"),
+    [({"cron": NEVER}, ["job:too_long"]), ({"every": 1}, ["job:overdue", "job:too_long"])],
+    ids=str,
+)
+def test_hung_scheduled_run_is_judged_by_the_earlier_runs(
+    tenure_local: tenure.Coordinator, kind: str, times: dict[str, Any], expected: list[str]
+) -> None:
+    ran: list[datetime] = []
+    with periodic(tenure_local, kind, ran.append, **times):
+        tenure_local.jobs.run_now("job")
+        eventually(lambda: ran, PATIENCE_S)
+    with hanging(lambda hang: periodic(tenure_local, kind, hang, **times)) as (_, began):
+        tenure_local.jobs.run_now("job")
+        eventually(lambda: began, PATIENCE_S)
+        assert problem_ids(tenure_local) == []
+        assert ids_after(tenure_local, LONG_LEAST_S + 1) == expected
+
+
+def test_long_loop_that_makes_progress_is_no_problem(tenure_fake: FakeCoordinator) -> None:
+    seen: list[str] = []
+
+    @tenure.job(tenure_fake, "job", each=pages(range(4)))
+    def job(run: Run, item: int) -> None:
+        if run.id == "long":
+            run.step("work", lambda key: tenure_fake.clock.advance(LONG_LEAST_S / 2))
+            seen.extend(problem_ids(tenure_fake))
+
+    with JobDriver(job) as driver:
+        assert [driver.run(id).state for id in ("short", "long")] == ["done", "done"]
+    assert seen == []

@@ -1,0 +1,204 @@
+"""Schedules under kills, lost leases and outages: no time starts twice, and the schedule continues."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import signal
+import subprocess
+import sys
+import threading
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.jobs.storage.access import Access
+from tenure.testing import Crash, FakeCoordinator, JobDriver
+from tests.electors.support_tasks import waiting
+from tests.jobs.support_jobs import Killed, before_write
+from tests.jobs.support_schedules import (
+    FORMS,
+    NEVER,
+    PATIENCE_S,
+    PERIOD,
+    Timeline,
+    in_event_loop,
+    outcomes,
+    periodic,
+    problem_ids,
+    serving,
+)
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, error: BaseException) -> list[str]:
+    """Raise ``error`` before or after the write with this number. The list that is returned then has its key."""
+    real, numbers, failed = Access._write, itertools.count(), list[str]()
+
+    async def write(self: Access, write: Write) -> Any:
+        if next(numbers) != number:
+            return await real(self, write)
+        failed.append(write.key.decode())
+        if applied:
+            await real(self, write)
+        raise error
+
+    monkeypatch.setattr(Access, "_write", write)
+    return failed
+
+
+@pytest.mark.shows("E6")
+@pytest.mark.parametrize("applied", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("fault", ["kill", "no answer"])
+def test_fault_at_any_write_starts_no_time_twice_and_hides_none(fault: str, applied: bool) -> None:
+    error = Killed() if fault == "kill" else tenure.Indeterminate("the write got no answer", "read it")
+    for number in itertools.count():
+        with FakeCoordinator() as fake, pytest.MonkeyPatch.context() as patch:
+            times = Timeline(fake)
+            with JobDriver(times.periodic()) as driver:
+                fake.clock.advance(PERIOD)
+                failed = fail_one_write(patch, number, applied, error)
+                with contextlib.suppress(Killed, tenure.Indeterminate):
+                    driver.advance(0)
+                patch.undo()
+                fake.clock.advance(0)
+                driver.advance(PERIOD)
+                state = fake.jobs.state("job")
+                recorded = {times.number(run.due): run.outcome for run in state.runs}
+                assert times.ran in ([1, 2], [2]), failed
+                assert recorded in ({1: "failed", 2: "completed"}, dict.fromkeys([1, *times.ran], "completed")), failed
+                assert times.ran == [1, 2] or (fault, recorded[1]) == ("kill", "failed"), failed
+                assert (state.open, state.skipped, problem_ids(fake)) == ((), (), []), failed
+        if not failed:
+            break
+    assert number > 4
+
+
+def test_run_whose_worker_is_killed_fails_until_the_next_one_succeeds(tenure_fake: FakeCoordinator) -> None:
+    times = Timeline(tenure_fake)
+    with JobDriver(times.periodic(), Crash("end")) as driver:
+        driver.advance(PERIOD)
+        state = tenure_fake.jobs.state("job")
+        assert (outcomes(tenure_fake), state.open, problem_ids(tenure_fake)) == (["failed"], (), ["job:failed"])
+        assert state.error == "its worker died or lost its lease"
+        driver.advance(PERIOD)
+        assert (times.ran, problem_ids(tenure_fake)) == ([1, 2], [])
+
+
+KILLED_IN_ITS_RUN = f"""
+import os, signal, sys, tenure
+with tenure.connect(sys.argv[1], node_id="victim") as coordinator:
+    schedule = tenure.scheduled(coordinator, "job", cron="{NEVER}", lease_time=1)
+    with schedule(lambda due: os.kill(os.getpid(), signal.SIGKILL)):
+        coordinator.jobs.run_now("job")
+        signal.pause()
+"""
+
+
+@pytest.mark.long
+def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_failure(tmp_path: Path) -> None:
+    url, ran = f"sqlite:///{tmp_path}/leases.db", list[datetime]()
+    assert subprocess.run([sys.executable, "-c", KILLED_IN_ITS_RUN, url], check=False).returncode == -signal.SIGKILL
+    with tenure.connect(url) as coordinator:
+        eventually(lambda: outcomes(coordinator) == ["unknown"], PATIENCE_S)
+        assert problem_ids(coordinator) == ["job:no_worker"]
+        with periodic(coordinator, "schedule", ran.append, cron=NEVER):
+            eventually(lambda: problem_ids(coordinator) == ["job:failed"], PATIENCE_S)
+            (run,) = coordinator.jobs.state("job").runs
+    assert (run.outcome, run.node_id, ran) == ("failed", "victim", [])
+
+
+def test_time_runs_when_the_previous_holder_of_the_name_is_gone(tenure_fake: FakeCoordinator) -> None:
+    times = Timeline(tenure_fake)
+    with times.periodic():
+        eventually(lambda: tenure_fake.jobs.state("job").workers, PATIENCE_S)
+        # Nobody renews this lease, like that of a dead process.
+        assert tenure_fake.acquire("job", lease_time=PERIOD + 2, auto_extend=False)
+        tenure_fake.clock.advance(PERIOD + 1)
+        assert times.ran == []
+        eventually(lambda: times.ran or tenure_fake.clock.advance(0.01), PATIENCE_S)
+    assert times.ran == [1]
+
+
+@pytest.mark.shows("A2")
+@pytest.mark.parametrize(("write", "ran"), [(b'"newest"', [1, 2]), (b'"running"', [2])], ids=["cursor", "claim"])
+def test_function_does_not_begin_under_a_lease_that_was_lost_during_a_write(
+    tenure_fake: FakeCoordinator, write: bytes, ran: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times, losses = Timeline(tenure_fake), list[int]()
+
+    def work(due: datetime) -> None:
+        assert not tenure.assert_leader().lost.is_set()
+        times.note(due)
+
+    with JobDriver(times.periodic(function=work)) as driver:
+        before_write(monkeypatch, lambda _, value: write in value, lambda: losses.append(tenure_fake.lose("job")))
+        driver.advance(PERIOD)
+        driver.advance(0)
+        driver.advance(PERIOD)
+    assert (losses, times.ran) == ([1], ran)
+    assert outcomes(tenure_fake) == ["completed" if 1 in ran else "failed", "completed"]
+
+
+def test_coroutine_is_cancelled_when_its_lease_is_lost() -> None:
+    began, ended = threading.Event(), list[str]()
+    with FakeCoordinator(real_time=True) as fake:
+
+        @tenure.scheduled(fake, "job", cron=NEVER)
+        async def work(due: datetime) -> None:
+            if not began.is_set():
+                began.set()
+                try:
+                    await waiting()
+                except asyncio.CancelledError:
+                    ended.append("cancelled")
+                    raise
+
+        with in_event_loop(work):
+            fake.jobs.run_now("job")
+            assert began.wait(PATIENCE_S)
+            assert fake.lose("job") == 1
+            eventually(lambda: outcomes(fake) == ["failed"], PATIENCE_S)
+            assert (ended, "lease was lost" in str(fake.jobs.state("job").error)) == (["cancelled"], True)
+            fake.jobs.run_now("job")
+            eventually(lambda: outcomes(fake) == ["failed", "completed"], PATIENCE_S)
+
+
+@FORMS
+@pytest.mark.parametrize("begins", ["before the start", "later"])
+def test_time_during_an_outage_runs_after_it(
+    tenure_fake: FakeCoordinator, form: str, begins: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    times = Timeline(tenure_fake)
+    with contextlib.ExitStack() as stack:
+        schedule = serving(form, tenure_fake, times.note, every=PERIOD)
+        if begins == "later":
+            stack.enter_context(schedule)
+            eventually(lambda: tenure_fake.jobs.state("job").workers, PATIENCE_S)
+        with tenure_fake.outage():
+            if begins != "later":
+                stack.enter_context(schedule)
+            tenure_fake.clock.advance(PERIOD + 1)
+            eventually(lambda: "job.retry name=job" in caplog.text, PATIENCE_S)
+            assert times.ran == []
+        eventually(lambda: outcomes(tenure_fake) == ["completed"] or tenure_fake.clock.advance(0.02), PATIENCE_S)
+    assert times.ran == [1]
+
+
+def test_schedule_continues_when_a_foreign_record_is_deleted(
+    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    ran: list[datetime] = []
+    tenure_fake.records.put("job/cursor/job", b"mine")
+    with periodic(tenure_fake, "schedule", ran.append, every=1):
+        eventually(lambda: "not written by a job" in caplog.text, PATIENCE_S)
+        assert (problem_ids(tenure_fake), ran) == (["job:unreadable"], [])
+        tenure_fake.records.delete("job/cursor/job")
+        eventually(lambda: ran or tenure_fake.clock.advance(0.1), PATIENCE_S)
