@@ -22,7 +22,6 @@ from tenure.jobs.client import Client
 from tenure.jobs.definition import Definition, JobSettings, ScheduleSettings, takes
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_run_lease_of
-from tenure.jobs.times import ms_of
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, Served
 
@@ -256,7 +255,7 @@ class _JobBase:
             raise UsageError(
                 f"job {self.name!r} was started or closed before", "decorate the function again for a new one"
             )
-        job.cursor_ms = ms_of(job.storage.earliest())
+        job.started_at = job.storage.monotonic()
         self._served, self._started_in = Served(job, runner), this_process()
         serve(self._served)
 

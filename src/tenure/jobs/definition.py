@@ -119,7 +119,8 @@ class Definition:
         stopping: set when no further run or item may begin.
         probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
         around_loop: surrounds all items of one attempt of a loop. A framework keeps its connections open in it.
-        cursor_ms: how far this process last saw the schedule followed, or when it started. It replaces a cursor that is missing.
+        started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
+        cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
     """
 
     storage: JobStorage
@@ -140,6 +141,7 @@ class Definition:
     stopping: threading.Event = field(default_factory=threading.Event)
     probe: Callable[[str, str], object] = lambda when, step: None
     around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
+    started_at: float | None = None
     cursor_ms: int | None = None
 
     @classmethod
@@ -179,7 +181,7 @@ class Definition:
     def copy(self, coordinator: Coordinator | AsyncCoordinator | None = None) -> Definition:
         """The same job before it was started, perhaps on another coordinator."""
         storage = self.storage if coordinator is None else JobStorage(coordinator)
-        return replace(self, storage=storage, stopping=threading.Event(), cursor_ms=None)
+        return replace(self, storage=storage, stopping=threading.Event(), started_at=None, cursor_ms=None)
 
     @property
     def registration(self) -> Registration:

@@ -97,7 +97,9 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
     with contextlib.suppress(NewerFormat):
         before = await storage.read(Registration, job.name)
         while (plan := job.plan) is not None:
-            found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.earliest())
+            # A Raft client knows the server's clock only after this.
+            await storage.losses()
+            found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
             cursor = replace(found) if found else _new_cursor(job)
             changed = first and before is not None and before.times != wanted.times
             if changed and found and (before is None or before.times is None or (found.next_ms or 0) > now_ms):
@@ -112,14 +114,19 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
 
 
 def _new_cursor(job: Definition) -> Cursor:
-    """Times count from the job's first start, or from where this process last saw a cursor that has been lost."""
-    now_ms = ms_of(job.storage.earliest())
-    return Cursor(min(job.cursor_ms or now_ms, now_ms))
+    """Times count from the job's first start, or from where this process last saw a cursor that has been lost.
+
+    Only the server's clock dates the start, because a worker whose clock is behind would make the job catch up on times before it.
+    """
+    storage = job.storage
+    running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
+    start_ms = ms_of(storage.now() - running_s)
+    return Cursor(min(job.cursor_ms or start_ms, start_ms))
 
 
 def _saw(job: Definition, cursor: Cursor) -> None:
     # Another worker may run a later time at any moment, and a schedule must not repeat that one.
-    job.cursor_ms = None if job.single_attempt else cursor.last_ms
+    job.started_at, job.cursor_ms = None, None if job.single_attempt else cursor.last_ms
 
 
 async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:

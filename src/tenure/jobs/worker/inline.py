@@ -23,7 +23,8 @@ class InlineWorker:
         self._advertised: str | None = None
         self._registered = False
         self._sweep_at = math.inf
-        job.cursor_ms = self._waiting_since_ms = ms_of(job.storage.earliest())
+        self._waiting_since_ms = ms_of(job.storage.earliest())
+        job.started_at = job.storage.monotonic()
 
     async def start(self) -> Caller:
         """Register the job and take a lease, unless that has happened already."""
