@@ -79,6 +79,7 @@ def test_a_schedule_is_paused_run_on_request_and_resumed_for_all_processes(
     eventually(lambda: len(due) >= 2, 20)
 
     call(form, ways.other, "pause", name)
+    paused = datetime.now(timezone.utc)
     # One run may have been beginning.
     times_pass()
     count = len(due)
@@ -97,8 +98,10 @@ def test_a_schedule_is_paused_run_on_request_and_resumed_for_all_processes(
 
     resumed = datetime.now(timezone.utc)
     call(form, ways.one, "resume", name)
-    eventually(lambda: len(due) >= count + 3, 20)
+    eventually(lambda: len([at for at in due if at > resumed]) >= 2, 20)
     for close in closers:
         close()
-    assert due == sorted(set(due))
-    assert min(due[count + 1 :]) > resumed - timedelta(milliseconds=1)
+    # A time that was missed before the pause is caught up after it, and so after the requested run.
+    scheduled = due[:count] + due[count + 1 :]
+    assert scheduled == sorted(set(scheduled))
+    assert not [at for at in scheduled if paused < at < resumed - timedelta(milliseconds=1)]

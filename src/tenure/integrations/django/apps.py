@@ -64,9 +64,10 @@ def check_lost_writes(**_: Any) -> list[Any]:
     """This is the only check that asks the store, because the answer depends on the server's settings and standbys."""
     jobs = map(definition_of, _project._jobs)
     names = ", ".join(job.name for job in jobs if not job.single_attempt and not job.accept_lost_writes)
-    if not names:
-        return []
     try:
+        # SQLite loses no writes, and connecting would create its file. A function may start an embedded node.
+        if not names or check_deployment() or callable(target_of(project_settings())):
+            return []
         with connect_as_configured(project_settings()) as coordinator:
             # A store that has not answered yet is assumed to lose writes.
             if coordinator.promises.records == "may_lose_writes":
