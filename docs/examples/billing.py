@@ -33,7 +33,7 @@ def work():
     def customers(run, after):
         return sql("SELECT id FROM customers WHERE id > ? ORDER BY id LIMIT 10", after or 0)
 
-    @tenure.job(coordinator, "billing", each=customers, options=tenure.JobOptions(poll=0.1))
+    @tenure.job(coordinator, "billing", each=customers)
     def bill(run, customer):
         run.step("charge", lambda key: charge(customer, key), key_ttl=24 * 3600)
         run.step("receipt", lambda key: mail(customer, key))

@@ -19,7 +19,7 @@ def work():
     coordinator = tenure.connect()
 
     # To load a page again does no harm, so this job needs no step.
-    @tenure.job(coordinator, "warm", options=tenure.JobOptions(tries=1000, backoff=(0.1, 0.5), at_once=2, poll=0.1))
+    @tenure.job(coordinator, "warm", max_attempts=1000, backoff=(0.1, 0.5), concurrency=2)
     def warm(run, partition):
         if sql("SELECT 1 FROM down WHERE name = ?", partition):
             raise ConnectionError(f"the source of {partition} is down")

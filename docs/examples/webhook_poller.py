@@ -32,10 +32,9 @@ def post(url, body, key):
 
 def work():
     coordinator = tenure.connect()
-    options = tenure.JobOptions(tries=4, backoff=(0.05, 0.2), at_once=2, poll=0.1)
 
-    # The run's lease is the claim on the row. The job counts the tries, so the table needs no columns for either.
-    @tenure.job(coordinator, "webhook", options=options)
+    # The run is the claim on the row. The job counts the attempts, so the table needs no columns for either.
+    @tenure.job(coordinator, "webhook", max_attempts=4, backoff=(0.05, 0.2), concurrency=2)
     def deliver(run, pk):
         for url in sql("SELECT url FROM webhooks WHERE id = ? AND NOT sent", pk):
             (body,) = sql("SELECT body FROM webhooks WHERE id = ?", pk)
@@ -43,7 +42,7 @@ def work():
             run.step("post", lambda key, url=url, body=body: post(url, body, key), key_ttl=math.inf)
             sql("UPDATE webhooks SET sent = 1 WHERE id = ?", pk)
 
-    @tenure.leader_scheduled(tenure.LeaderElector(coordinator), "outbox", every=1)
+    @tenure.scheduled(coordinator, "outbox", every=1)
     def poll(due):
         for pk in sql("SELECT id FROM webhooks WHERE NOT sent"):
             # Nothing happens if this row has a run already, even a failed one.
@@ -92,7 +91,7 @@ def show():
         print(*sql("SELECT count(*) || ' webhooks received for ' || count(DISTINCT body) || ' orders' FROM received"))
         eventually(lambda: list(coordinator.jobs.runs("webhook", state="failed")), 60, "the last webhook has failed")
         for failed in coordinator.jobs.runs("webhook", state="failed"):
-            print(f"webhook {failed.id} failed after {failed.tries} tries: {failed.error}")
+            print(f"webhook {failed.id} failed after {failed.attempts} attempts: {failed.error}")
         server.shutdown()
 
 

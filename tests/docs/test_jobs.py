@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 import tenure
+from tenure.jobs.health import PROBLEM_KINDS
+from tenure.jobs.records import State
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
+from tests.house import read
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -82,3 +87,12 @@ def test_billing_takes_under_20_lines_and_survives_a_kill(
 def test_unit_test_of_the_page_passes_without_a_server(project: Path) -> None:
     command = [sys.executable, "-c", "import test_billing; test_billing.test_each_customer_is_charged_once()"]
     subprocess.run(command, cwd=project, env=environ({"TENURE_CONNECT": "127.0.0.1:1"}), check=True, timeout=60)
+
+
+@pytest.mark.fast
+def test_page_has_every_state_and_kind_of_problem() -> None:
+    page, diagram = read("docs/jobs.md"), read("docs/images/run-states.svg")
+    assert [
+        name for name in (*get_args(State), *PROBLEM_KINDS) if not re.search(rf"^\| [^|]*`{name}`", page, re.M)
+    ] == []
+    assert set(re.findall(r'data-to="(\w+)"', diagram)) == set(get_args(State))
