@@ -10,8 +10,13 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Doubt, Job, RunState
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.records import RunRecord
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
+from tenure.jobs.sweep import sweep
 from tenure.testing import FakeCoordinator
 
 QUICK: dict[str, Any] = {"backoff": (0, 0)}
@@ -130,3 +135,15 @@ def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
 def entries(coordinator: tenure.Coordinator) -> list[str]:
     """The keys of all queue entries, including those of runs that are due later or parked."""
     return stored_keys(coordinator, "job/queue/", "job/later/", "job/parked/")
+
+
+def stored(coordinator: tenure.Coordinator, id: str = "a") -> RunRecord:
+    """The record of a run, with everything that ``RunState`` does not show."""
+    run = without_loop(JobStorage(coordinator).peek("job", id))
+    assert run is not None
+    return run
+
+
+def sweep_now(job: Job) -> None:
+    definition = definition_of(job)
+    without_loop(sweep(definition, definition.storage))

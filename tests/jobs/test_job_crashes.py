@@ -18,12 +18,11 @@ from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage.access import Access
 from tenure.jobs.storage.job_storage import PENDING_S
-from tenure.jobs.sweep import sweep
 from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, entries, pages
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, entries, pages, sweep_now
 from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
@@ -188,7 +187,7 @@ def by_calls_of_run(billing: Billing) -> None:
 
 def by_fresh_workers(billing: Billing) -> None:
     """The workers know no id, so they find the runs through the queue or the schedule alone."""
-    fake, job = billing.coordinator, definition_of(billing.job)
+    fake = billing.coordinator
     assert isinstance(fake, FakeCoordinator)
 
     def work() -> None:
@@ -200,7 +199,7 @@ def by_fresh_workers(billing: Billing) -> None:
     if entries(fake):
         fake.clock.advance(PENDING_S + 1)
         with billing.faults.suspended():
-            without_loop(sweep(job, job.storage))
+            sweep_now(billing.job)
         assert entries(fake) == [], billing.faults.chosen
 
 

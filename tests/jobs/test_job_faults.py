@@ -17,7 +17,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.sweep import promote, sweep
+from tenure.jobs.sweep import promote
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (
@@ -35,6 +35,7 @@ from tests.jobs.support_jobs import (
     states,
     stepping,
     stored_keys,
+    sweep_now,
 )
 
 pytestmark = pytest.mark.fast
@@ -439,7 +440,7 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
         assert not job.submit("b")
         tenure_fake.jobs.resolve("job", "a:1", done=True)
         tenure_fake.clock.advance(101)
-        without_loop(sweep(definition_of(job), definition_of(job).storage))
+        sweep_now(job)
         assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
         driver.advance(0)
         driver.advance(110)
@@ -452,7 +453,7 @@ def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> N
     job.submit("b")
     later = tenure_fake.records.put("job/run/job/b", b'{"format":3}')
     assert JobDriver(job).run("a").state == "done"
-    without_loop(sweep(definition_of(job), definition_of(job).storage))
+    sweep_now(job)
     assert tenure_fake.records.get("job/run/job/b") == later
     assert [problem.kind for problem in tenure_fake.jobs.problems()] == ["unreadable"]
 

@@ -1,0 +1,333 @@
+"""Claims: a run has one owner at a time, a former owner changes nothing, and no claim outlives its attempt."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
+from tenure.errors import VersionConflictError
+from tenure.jobs import Run
+from tenure.jobs.storage import JobStorage, access
+from tenure.jobs.storage.access import Access
+from tenure.jobs.worker import dispatcher
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import (
+    DAY,
+    QUICK,
+    Charges,
+    before_write,
+    crash,
+    entries,
+    frozen,
+    kill,
+    only,
+    pages,
+    states,
+    stepping,
+    stored,
+    stored_keys,
+    sweep_now,
+)
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+RUN = "job/run/job/a"
+
+
+def worker_names(coordinator: tenure.Coordinator) -> set[str]:
+    return without_loop(JobStorage(coordinator).live_workers())
+
+
+# Frozen workers.
+
+
+@pytest.mark.parametrize("ending", [str, lambda key: 1 / 0], ids=["returns", "raises"])
+def test_frozen_worker_cannot_end_a_run_that_it_has_lost(tenure_fake: FakeCoordinator, ending: Any) -> None:
+    successor, seen = tenure.job(tenure_fake, "job")(lambda run: [].pop()), []
+
+    def meanwhile() -> None:
+        successor.run("a")
+        seen.append((tenure_fake.records.get(RUN), entries(tenure_fake)))
+
+    tenure.job(tenure_fake, "job")(frozen(tenure_fake, meanwhile, ending)).run("a")
+    assert seen == [(tenure_fake.records.get(RUN), entries(tenure_fake))]
+    assert only(tenure_fake).error == "IndexError: pop from empty list"
+
+
+@pytest.mark.parametrize("ending", [str, lambda key: 1 / 0], ids=["returns", "raises"])
+def test_frozen_worker_does_not_bring_back_a_deleted_run(tenure_fake: FakeCoordinator, ending: Any) -> None:
+    successor = tenure.job(tenure_fake, "job", retention=100)(lambda run: None)
+
+    def meanwhile() -> None:
+        successor.run("a")
+        tenure_fake.clock.advance(101)
+        sweep_now(successor)
+
+    tenure.job(tenure_fake, "job")(frozen(tenure_fake, meanwhile, ending)).run("a")
+    assert stored_keys(tenure_fake, "job/run/") + entries(tenure_fake) == []
+
+
+@pytest.mark.parametrize("id_is_reused", [False, True])
+def test_frozen_worker_does_not_bring_back_a_deleted_item(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, id_is_reused: bool
+) -> None:
+    items, charges = [1], Charges()
+    sleeper = tenure.job(tenure_fake, "job", each=pages(items))(lambda run, item: 1 / 0)
+    job = tenure.job(tenure_fake, "job", each=pages(items), retention=100)(lambda run, item: run.step("mail", charges))
+    other = JobDriver(job)
+
+    def freeze() -> None:
+        tenure_fake.lose("job/job/a")
+        other.advance(1)
+        other.advance(110)
+        assert (charges.effects, stored_keys(tenure_fake, "job/run/")) == ({"ada": 1}, [])
+        if id_is_reused:
+            items.clear()
+            other.run("a")
+
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", freeze)
+    sleeper.run("a")
+    other.advance(1)
+    assert (charges.effects, states(tenure_fake), entries(tenure_fake)) == ({"ada": 1}, {}, [])
+
+
+def test_frozen_worker_does_not_bring_back_a_deleted_scheduled_run(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids: list[str] = []
+    job = tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id))
+    sleeper, other = JobDriver(job), JobDriver(job)
+
+    def freeze() -> None:
+        tenure_fake.lose("job")
+        other.advance(250)
+        sweep_now(job)
+        assert tenure_fake.records.get(f"job/run/job/{ids[0]}") is None
+
+    before_write(monkeypatch, lambda key, _: key.startswith("job/run/"), freeze)
+    sleeper.advance(10)
+    other.advance(10)
+    assert len(ids) == len(set(ids)) > 25
+    assert (states(tenure_fake), entries(tenure_fake)) == ({}, [])
+
+
+def test_worker_that_is_overtaken_before_its_claim_does_not_call_the_function(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts: list[int] = []
+    job = tenure.job(tenure_fake, "job")(lambda run: attempts.append(run.attempt))
+    job.submit("a")
+    before_write(monkeypatch, lambda key, _: key == RUN, lambda: job.run("a"))
+    JobDriver(job).advance(0)
+    assert attempts == [1]
+
+
+def test_entry_of_a_slow_submitter_survives_a_worker_and_a_sweep(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = JobDriver(job := stepping(tenure_fake, str))
+    for id, seconds in (("a", 1), ("b", 600)):
+        before_write(monkeypatch, lambda key, _: key.startswith("job/run/"), lambda s=seconds: driver.advance(s))  # type: ignore[misc]  # a lambda's default
+        assert job.submit(id)
+        driver.advance(0)
+        assert stored(tenure_fake, id).state == "done"
+
+
+def test_sweep_writes_a_missing_entry_again(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, str)
+    job.submit("a")
+    tenure_fake.records.delete(*entries(tenure_fake))
+    sweep_now(job)
+    JobDriver(job).advance(0)
+    assert stored(tenure_fake).state == "done"
+
+
+# Claims that nobody executes.
+
+
+def lose_answer(
+    monkeypatch: pytest.MonkeyPatch, containing: bytes, *, applied: bool, then: Callable[[], object] = print
+) -> list[Write]:
+    """The next such write of the run gets no answer, and is not repeated. Returns a list that will hold it."""
+    real, lost = Access._write, list[Write]()
+
+    async def write(storage: Access, write: Write) -> Any:
+        if lost or write.key != RUN.encode() or containing not in (write.value or b""):
+            return await real(storage, write)
+        if applied:
+            await real(storage, write)
+        then()
+        lost.append(write)
+        raise tenure.Indeterminate("no answer")
+
+    monkeypatch.setattr(access, "RETRY_PAUSES_S", ())
+    monkeypatch.setattr(Access, "_write", write)
+    return lost
+
+
+def arrive(coordinator: tenure.Coordinator, write: Write) -> None:
+    assert write.value is not None
+    coordinator.records.put(RUN, write.value, expected_version=write.expected_version)
+
+
+@pytest.mark.parametrize(("write", "applied"), [(b'"owner"', True), (b'"state":"done"', False)], ids=["claim", "end"])
+def test_worker_clears_a_claim_that_it_does_not_execute(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, write: bytes, applied: bool
+) -> None:
+    # The pause keeps this worker from simply claiming the run again.
+    lost = lose_answer(monkeypatch, write, applied=applied, then=lambda: coordinator.jobs.pause("job"))
+    charges = Charges()
+    with stepping(coordinator, charges) as job:
+        job.submit("a")
+        eventually(lambda: lost and stored(coordinator).owner is None, 20)
+        assert (only(coordinator).state, only(coordinator).attempts) == ("ready", 1)
+        assert stepping(coordinator, charges).run("a").state == "ready"
+        coordinator.jobs.resume("job")
+        eventually(lambda: stored(coordinator).state == "done", 20)
+    assert charges.effects == {"ada": 1}
+
+
+@pytest.mark.parametrize("takeover", [False, True])
+def test_claim_without_an_answer_cannot_land_after_the_worker_has_given_it_up(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, takeover: bool
+) -> None:
+    job = stepping(coordinator, str)
+    crash(tenure.job(coordinator, "job")(kill)) if takeover else job.submit("a")
+    lost = lose_answer(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
+    with job:
+        eventually(lambda: lost and stored(coordinator).revision != lost[0].expected_version, 20)
+        with pytest.raises(VersionConflictError):
+            arrive(coordinator, lost[0])
+        coordinator.jobs.resume("job")
+        eventually(lambda: stored(coordinator).state == "done", 20)
+
+
+def test_claim_that_lands_while_the_worker_gives_it_up_is_cleared(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = stepping(coordinator, str)
+    job.submit("a")
+    lost = lose_answer(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
+    real, landed = Access._write, list[object]()
+
+    async def overtaken(storage: Access, write: Write) -> Any:
+        if lost and not landed and write.key == lost[0].key:
+            landed.append(await real(storage, lost[0]))
+        return await real(storage, write)
+
+    monkeypatch.setattr(Access, "_write", overtaken)
+    with job:
+        eventually(lambda: landed and stored(coordinator).owner is None, 20)
+        coordinator.jobs.resume("job")
+        eventually(lambda: stored(coordinator).state == "done", 20)
+
+
+def test_claim_that_lands_after_its_lease_has_ended_is_taken_over(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = stepping(tenure_fake, str)
+    job.submit("a")
+    lost = lose_answer(monkeypatch, b'"owner"', applied=False)
+    with pytest.raises(tenure.Indeterminate), JobDriver(job) as driver:
+        driver.advance(0)
+    tenure_fake.clock.advance(0)
+    arrive(tenure_fake, lost[0])
+    JobDriver(job).advance(0)
+    assert stored(tenure_fake).state == "done"
+
+
+def test_write_whose_answer_was_lost_is_recognized_and_costs_no_attempt(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = lose_answer(monkeypatch, b'"intents"', applied=True)
+    monkeypatch.setattr(access, "RETRY_PAUSES_S", (0.0,))
+    assert (stepping(coordinator, str).run("a").state, len(lost)) == ("done", 1)
+
+
+def test_worker_that_loses_its_lease_takes_a_new_name_and_finishes_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatcher, "POLL_S", DAY)
+    inside, proceed, charges = threading.Event(), threading.Event(), Charges()
+    with FakeCoordinator(real_time=True) as fake:
+
+        @tenure.job(fake, "job", **QUICK)
+        def job(run: Run) -> None:
+            inside.set()
+            proceed.wait(60)
+            run.step("charge", charges)
+
+        with job:
+            try:
+                job.submit("a")
+                assert inside.wait(20)
+                (old,) = worker_names(fake)
+                assert fake.lose(old) == 1
+                # The record of the old name is removed, too.
+                eventually(lambda: [old.endswith(key[-16:]) for key in stored_keys(fake, "job/worker/")] == [False], 20)
+                assert old not in worker_names(fake)
+                assert stored(fake).current.attempts == 1
+            finally:
+                proceed.set()
+            eventually(lambda: stored(fake).state == "done", 20)
+    assert charges.effects == {"ada": 1}
+
+
+# Other threads and operators.
+
+
+@pytest.mark.parametrize("holder", ["a worker", "job.run"])
+def test_run_does_not_enter_a_run_that_another_thread_holds(coordinator: tenure.Coordinator, holder: str) -> None:
+    tokens, proceed = list[int](), threading.Event()
+
+    @tenure.job(coordinator, "job")
+    def job(run: Run) -> None:
+        tokens.append(run.token)
+        if len(tokens) == 1:
+            proceed.wait(60)
+
+    thread = threading.Thread(target=job.submit if holder == "a worker" else job.run, args=["a"])
+    with job:
+        try:
+            thread.start()
+            eventually(lambda: tokens, 20)
+            assert job.run("a").state == "running"
+        finally:
+            proceed.set()
+            thread.join()
+        eventually(lambda: stored(coordinator).state == "done", 20)
+    assert len(tokens) == 1
+
+
+def test_worker_does_not_enter_a_run_that_a_live_caller_holds(tenure_fake: FakeCoordinator) -> None:
+    driver = JobDriver(stepping(tenure_fake, kill))
+    assert tenure.job(tenure_fake, "job")(lambda run: driver.advance(0)).run("a").state == "done"
+
+
+def test_slow_operator_cancels_a_loop_that_always_writes_first(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items: list[int] = []
+    job = tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1])(
+        lambda run, item: run.step("charge", lambda key: items.append(item))
+    )
+
+    def fall_behind() -> None:
+        count = len(items)
+        eventually(lambda: len(items) > count + 1 or stored(coordinator).finished, 20)
+
+    operator = threading.current_thread()
+    with job:
+        job.submit("a")
+        eventually(lambda: items, 20)
+        before_write(monkeypatch, lambda key, _: key == RUN and threading.current_thread() is operator, fall_behind, -1)
+        coordinator.jobs.cancel("job", "a")
+        count = len(items)
+    assert (stored(coordinator).state, len(items), entries(coordinator)) == ("cancelled", count, [])
+    # The request is withdrawn, so it cannot cancel a later run with this id.
+    assert b"cancelling" not in coordinator.records.get("job/control/job").value  # type: ignore[union-attr]  # it was written

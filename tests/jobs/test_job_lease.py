@@ -1,0 +1,287 @@
+"""What a job's function sees of its attempt: ``run.attempt``, ``run.token``, its idempotency keys and ``run.lease``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import AsyncRun, Run
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, QUICK, crash, frozen, kill, pages, states, stored
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def is_rising(tokens: list[int]) -> bool:
+    return tokens == sorted(set(tokens))
+
+
+def test_attempt_and_token_rise_with_errors_kills_progress_and_retries(coordinator: tenure.Coordinator) -> None:
+    seen: list[tuple[int, int]] = []
+
+    @tenure.job(coordinator, "job", **QUICK, max_attempts=3)
+    def job(run: Run) -> None:
+        seen.append((run.attempt, run.token))
+        if len(seen) == 2:
+            kill()
+        if len(seen) > 2:
+            run.step("progress", str)
+        if len(seen) < 6:
+            raise OSError
+
+    assert job.run("a").state == "waiting"
+    crash(job)
+    # The step resets the count that max_attempts limits.
+    assert [job.run("a").state for _ in range(3)] == ["waiting", "waiting", "failed"]
+    coordinator.jobs.retry("job", "a")
+    assert job.run("a").state == "done"
+    assert [attempt for attempt, _ in seen] == [1, 2, 3, 4, 5, 6]
+    assert is_rising([token for _, token in seen])
+
+
+def test_item_counts_its_own_attempts_and_its_tokens_rise_above_those_of_its_loop(
+    coordinator: tenure.Coordinator,
+) -> None:
+    seen: list[tuple[str, int, int]] = []
+    tokens: list[int] = []
+
+    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK)
+    def job(run: Run, item: int) -> None:
+        seen.append((run.id, item, run.attempt))
+        if item == 2:
+            tokens.append(run.token)
+            if run.attempt == 1:
+                raise OSError
+            if run.attempt < 4:
+                kill()
+
+    assert job.run("a").state == "done"
+    crash(job, "a:2")
+    crash(job, "a:2")
+    assert job.run("a:2").state == "done"
+    assert seen == [("a", 1, 1), ("a", 2, 1), ("a", 3, 1), ("a", 2, 2), ("a", 2, 3), ("a", 2, 4)]
+    assert is_rising(tokens)
+
+
+# Open runs depend on these keys across releases, so never change the expected values.
+
+
+@pytest.mark.parametrize(
+    ("id", "item", "step", "key"),
+    [
+        ("order-17", None, "charge", "c84b8a2a-5a2c-5487-bbc4-a135c86b9062"),
+        ('ädä "x"@example.com', None, "Gebühr", "d6287c65-f3a3-5a58-8d6d-e395f44b551a"),
+        ("night", 42, "charge", "8577ea66-b087-52dd-ac5e-b50b4849a053"),
+        ("night2", "42", "charge", "7977430e-63b3-54b4-b1b0-dd66c2b434fd"),
+    ],
+)
+def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, item: Any, step: str, key: str) -> None:
+    keys: list[str] = []
+
+    @tenure.job(tenure_fake, "billing", each=None if item is None else pages([item]))
+    def job(run: Run, *_: object) -> None:
+        if run.attempt == 1:
+            # So an item reaches its step in its own run.
+            raise OSError
+        run.step(step, keys.append)
+
+    with JobDriver(job) as driver:
+        driver.run(id)
+        driver.advance(1)
+    assert keys == [key]
+
+
+def test_new_idempotency_key_is_unchanged(tenure_local: tenure.Coordinator) -> None:
+    keys: list[str] = []
+    job = tenure.job(tenure_local, "billing", max_attempts=1)(
+        lambda run: run.step("charge", lambda key: [keys.append(key), 1 / 0])
+    )  # type: ignore[func-returns-value]
+    job.run("again")
+    tenure_local.jobs.resolve("billing", "again", done=False, new_key=True)
+    job.run("again")
+    assert keys == ["2c7d6984-9286-5b1e-af8b-0a1586c192dd", "cd14e4a0-49e7-569f-9a0e-b5e52e279863"]
+
+
+def test_id_of_a_scheduled_run_is_unchanged(tenure_fake: FakeCoordinator) -> None:
+    """Its idempotency keys are derived from it."""
+    runs: list[Any] = []
+    with JobDriver(tenure.job(tenure_fake, "job", every=DAY)(lambda run: runs.append((run.id, run.due)))) as driver:
+        driver.advance(DAY)
+    ((id, due),) = runs
+    assert id == f"{due:%Y-%m-%d}T00:00:00Z"
+
+
+# The lease.
+
+
+@contextlib.contextmanager
+def in_progress(coordinator: tenure.Coordinator, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
+    """A started worker is executing these runs during the block. Afterwards they must all finish."""
+    began: queue.SimpleQueue[tuple[str, tenure.Lease]] = queue.SimpleQueue()
+    proceed = threading.Event()
+
+    @tenure.job(coordinator, "job", **QUICK)
+    def job(run: Run) -> None:
+        assert tenure.assert_leader() is tenure.current_lease() is run.lease
+        began.put((run.id, run.lease))
+        proceed.wait(60)
+        run.step("charge", str)
+
+    with job:
+        try:
+            for id in ids:
+                job.submit(id)
+            yield dict(began.get(timeout=20) for _ in ids)
+        finally:
+            proceed.set()
+        eventually(lambda: not states(coordinator), 20)
+
+
+def assert_has_ended(coordinator: tenure.Coordinator, lease: tenure.Lease) -> None:
+    for use in (lease.check, lease.verify):
+        with pytest.raises(tenure.LeaseLostError):
+            use()
+    with pytest.raises(tenure.FencedError):
+        coordinator.records.put("progress", b"late", lease=lease)
+    assert (lease.remaining(), lease.confidence, lease.release()) == (0, "lost", False)
+
+
+def test_lease_works_during_the_attempt_and_fails_after_it(coordinator: tenure.Coordinator) -> None:
+    with in_progress(coordinator, "a") as leases:
+        lease = leases["a"]
+        lease.check()
+        lease.verify()
+        assert (lease.name, lease.lost.is_set(), bool(lease.extend())) == ("job/job/a", False, True)
+        assert lease.remaining() > 0
+        with pytest.raises(tenure.UsageError, match="cannot be exported"):
+            lease.export()
+    assert_has_ended(coordinator, lease)
+
+
+def test_release_ends_only_its_own_claim(coordinator: tenure.Coordinator) -> None:
+    with in_progress(coordinator, "a", "b") as leases:
+        assert leases["a"].release()
+        assert_has_ended(coordinator, leases["a"])
+        leases["b"].verify()
+    assert stored(coordinator, "a").token > leases["a"].token
+    assert stored(coordinator, "b").token == leases["b"].token
+
+
+def test_cancel_ends_the_lease_of_that_run_alone(coordinator: tenure.Coordinator) -> None:
+    with in_progress(coordinator, "a", "b") as leases:
+        coordinator.jobs.cancel("job", "a")
+        assert leases["a"].lost.wait(20)
+        assert_has_ended(coordinator, leases["a"])
+        leases["b"].verify()
+
+
+def test_verify_asks_the_store_whether_the_run_is_still_claimed(coordinator: tenure.Coordinator) -> None:
+    leases: list[tenure.Lease] = []
+
+    @tenure.job(coordinator, "job")
+    def job(run: Run) -> None:
+        coordinator.jobs.cancel("job", "a")
+        # The caller of ``run`` gets no notifications.
+        run.lease.check()
+        with pytest.raises(tenure.LeaseLostError):
+            run.lease.verify()
+        leases.append(run.lease)
+
+    assert job.run("a").state == "cancelled"
+    assert_has_ended(coordinator, leases[0])
+
+
+def test_record_write_is_refused_after_a_takeover_that_the_worker_has_not_noticed(
+    coordinator: tenure.Coordinator,
+) -> None:
+    with in_progress(coordinator, "a") as leases:
+        record = coordinator.records.get("job/run/job/a")
+        assert record is not None
+        coordinator.records.put("job/run/job/a", record.value.replace(b"job/.worker/", b"job/.worker/dead"))
+        with pytest.raises(tenure.FencedError):
+            coordinator.records.put("progress", b"late", lease=leases["a"])
+        coordinator.jobs.cancel("job", "a")
+
+
+def test_lease_is_lost_with_a_resource(tenure_fake: FakeCoordinator) -> None:
+    lost: list[bool] = []
+
+    @tenure.job(tenure_fake, "job", resources=["rows"])
+    def job(run: Run) -> None:
+        tenure_fake.lose("rows")
+        lost.append(run.lease.lost.is_set())
+        run.step("charge", kill)
+
+    assert (job.run("a").state, lost) == ("ready", [True])
+
+
+def test_each_attempt_can_write_the_records_of_the_previous_one(coordinator: tenure.Coordinator) -> None:
+    leases: list[tenure.Lease] = []
+
+    @tenure.job(coordinator, "job", **QUICK)
+    def job(run: Run) -> None:
+        coordinator.records.put("progress", b"%d" % run.attempt, lease=run.lease)
+        for earlier in leases:
+            assert_has_ended(coordinator, earlier)
+        leases.append(run.lease)
+        if run.attempt < 3:
+            raise OSError
+
+    job.run("a")
+    with job:
+        eventually(lambda: not states(coordinator), 20)
+    record = coordinator.records.get("progress")
+    assert record is not None
+    assert (record.value, len(leases)) == (b"3", 3)
+    eventually(lambda: coordinator.state("job/job/a", consistent=True).leader is None, 20)
+
+
+def test_frozen_worker_cannot_write_under_its_lease(tenure_fake: FakeCoordinator) -> None:
+    leases: list[tenure.Lease] = []
+
+    def function(run: Run) -> None:
+        tenure_fake.records.put("progress", b"%d" % run.attempt, lease=run.lease)
+        if run.attempt == 1:
+            frozen(tenure_fake, lambda: job.run("a"), str)("")
+            assert_has_ended(tenure_fake, run.lease)
+            leases.append(run.lease)
+
+    job = tenure.job(tenure_fake, "job")(function)
+    assert job.run("a").state == "done"
+    assert leases[0].lost.is_set()
+
+
+def test_lease_of_an_asyncio_job(coordinator: tenure.Coordinator) -> None:
+    leases: list[tenure.aio.Lease] = []
+
+    @tenure.aio.job(coordinator, "job", **QUICK)
+    async def job(run: AsyncRun) -> None:
+        assert tenure.assert_leader() is tenure.current_lease() is run.lease
+        await run.lease.verify()
+        await coordinator.aio.records.put("progress", b"%d" % run.attempt, lease=run.lease)
+        await asyncio.to_thread(run.lease.for_threads().verify)
+        if run.attempt == 1:
+            assert await run.lease.release()
+        leases.append(run.lease)
+        await run.step("charge", lambda key: asyncio.sleep(0))
+
+    async def main() -> None:
+        async with job:
+            await job.submit("a")
+            await asyncio.to_thread(eventually, lambda: not states(coordinator), 20)
+        for lease in leases:
+            with pytest.raises(tenure.LeaseLostError):
+                await lease.verify()
+            with pytest.raises(tenure.FencedError):
+                await coordinator.aio.records.put("progress", b"late", lease=lease)
+
+    asyncio.run(main())
+    assert len(leases) == 2

@@ -1,0 +1,183 @@
+"""The state machine of a run: every event in every state, and the rules for counting attempts."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any, get_args
+
+import pytest
+
+from tenure.core.backend import Loss
+from tenure.jobs import states
+from tenure.jobs.records import Intent, Owner, RunRecord, State, Step, Work
+from tenure.jobs.states import Event, RetryPolicy, Transition
+
+pytestmark = pytest.mark.fast
+
+NOW = 1000.0
+RETRY = RetryPolicy(3, 10.0, 25.0)
+OWNER = Owner("worker", 7)
+
+EVENTS: dict[Event, Callable[[RunRecord], Transition]] = {
+    "claimed": lambda run: states.claimed(run, OWNER, "node", 1, counts=True),
+    "completed": lambda run: states.completed(),
+    "attempt_failed": lambda run: states.attempt_failed(run, "error", NOW, RETRY, 0.0),
+    "rejected": lambda run: states.rejected(run, "error"),
+    "doubted": lambda run: states.doubted(run, "error"),
+    "postponed": lambda run: states.postponed(run, "reason", NOW + 1),
+    "handed_back": states.handed_back,
+    "abandoned": states.abandoned,
+    "resolved": states.resolved,
+    "retried": states.retried,
+    "requeued": states.requeued,
+    "cancelled": lambda run: states.cancelled(),
+}
+
+# The state and the count of attempts after each event, for a run with two attempts. A dash means that the event is refused.
+TABLE = """
+event           ready        running      waiting      in_doubt     failed       done  cancelled
+claimed         running/3    running/3    running/3    in_doubt/3   -            -     -
+completed       -            done/0       -            done/0       -            -     -
+attempt_failed  -            waiting/2    -            waiting/2    -            -     -
+rejected        -            failed/2     -            failed/2     -            -     -
+doubted         -            in_doubt/1   -            in_doubt/1   -            -     -
+postponed       -            waiting/1    -            waiting/1    -            -     -
+handed_back     -            ready/1      -            ready/1      -            -     -
+abandoned       -            ready/2      -            ready/2      -            -     -
+resolved        -            -            ready/2      ready/0      ready/0      -     -
+retried         ready/0      ready/0      ready/0      ready/0      ready/0      -     -
+requeued        ready/2      running/2    waiting/2    in_doubt/2   failed/2     -     -
+cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -
+"""
+HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
+EXPECTED = {row[0]: dict(zip(HEADER[1:], row[1:], strict=True)) for row in ROWS}
+
+
+def run_in(state: State, attempts: int = 2, **fields: Any) -> RunRecord:
+    ended = NOW if state in ("done", "cancelled") else None
+    return RunRecord("a", "instance", 0.0, 1, state, work=[Work(attempts=attempts)], ended=ended, job="job", **fields)
+
+
+def after(run: RunRecord, event: Event) -> RunRecord:
+    states.apply(run, EVENTS[event](run), NOW)
+    return run
+
+
+@pytest.mark.parametrize("event", get_args(Event))
+def test_event_in_every_state(event: Event) -> None:
+    found = {}
+    for state in get_args(State):
+        run = run_in(state, owner=Owner("previous", 1))
+        before = copy.deepcopy(run)
+        try:
+            after(run, event)
+        except ValueError:
+            found[state] = "-"
+            assert run == before
+        else:
+            found[state] = f"{run.state}/{run.current.attempts}"
+            assert run.owner == (OWNER if event == "claimed" else None)
+            assert run.finished == (run.state in ("done", "cancelled"))
+    assert found == EXPECTED[event]
+
+
+@pytest.mark.parametrize("event", ["attempt_failed", "rejected"])
+def test_failed_run_of_a_schedule_is_finished_and_accepts_no_event(event: Event) -> None:
+    run = after(run_in("running", 1, single_attempt=True), event)
+    assert (run.state, run.finished) == ("failed", True)
+    for refused in EVENTS:
+        with pytest.raises(ValueError, match="cannot be"):
+            after(run, refused)
+
+
+def test_when_a_run_may_be_claimed() -> None:
+    assert {state: states.ready_at(run_in(state, wake_at=5.0)) for state in get_args(State)} == {
+        "ready": 0.0,
+        "running": 0.0,
+        "waiting": 5.0,
+        "in_doubt": 5.0,
+        "failed": None,
+        "done": None,
+        "cancelled": None,
+    }
+    assert states.ready_at(run_in("in_doubt")) is None
+    # Its worker may have died during a lookup.
+    assert states.ready_at(run_in("in_doubt", owner=OWNER)) == 0.0
+
+
+@pytest.mark.parametrize(
+    ("attempts", "call_age", "state", "wake_at"),
+    [
+        (1, None, "waiting", NOW + 10),
+        (2, 95, "waiting", NOW + 20),
+        (3, None, "failed", None),
+        (3, 89, "failed", None),
+        (3, 91, "in_doubt", None),
+        (3, -91, "in_doubt", None),
+    ],
+)
+def test_last_failed_attempt_leaves_a_doubt_only_if_its_key_has_expired(
+    attempts: int, call_age: int | None, state: State, wake_at: float | None
+) -> None:
+    run = run_in("running", attempts)
+    if call_age is not None:
+        intents = [Intent(1, "node", NOW - call_age), Intent(2, "node", NOW)]
+        run.current.steps["charge"] = Step("key", 1, intents=intents, key_ttl=100)
+    after(run, "attempt_failed")
+    assert (run.state, run.wake_at) == (state, wake_at)
+
+
+def test_backoff_doubles_up_to_its_limit_less_a_random_half() -> None:
+    assert [RETRY.delay(failures, 0.0) for failures in (1, 2, 3, 10_000)] == [10, 20, 25, 25]
+    assert RETRY.delay(2, 1.0) == 10
+
+
+def test_takeover_records_the_lost_attempt_and_the_higher_version() -> None:
+    run = run_in("running", node_id="dead")
+    states.apply(run, states.claimed(run, OWNER, "successor", 2, counts=False), NOW)
+    assert [(each.error, each.node_id) for each in run.failures] == [(states.WORKER_LOST, "dead")]
+    assert (run.version, run.node_id, run.current.attempts, run.failing_since) == (2, "successor", 2, NOW)
+    assert after(run_in("waiting"), "claimed").failures == []
+
+
+def test_finished_step_counts_as_progress() -> None:
+    run = run_in("in_doubt", failing_since=1.0)
+    states.step_done(run)
+    assert (run.state, run.current.attempts, run.failing_since) == ("running", 1, None)
+
+
+def test_finished_run_keeps_neither_arguments_nor_results() -> None:
+    run = run_in("running", args=["secret"])
+    run.current.steps["charge"] = Step("key", 1, done=True, result="secret")
+    assert "secret" not in repr(after(run, "completed"))
+    assert run.steps_done == ["charge"]
+
+
+def test_only_consecutive_split_off_items_count_as_misses() -> None:
+    run, misses = run_in("running"), []
+    for item, fails in enumerate([True, True, False, True]):
+        states.item_begins(run, item)
+        states.item_ends(run, EVENTS["attempt_failed"](run) if fails else None, NOW)
+        misses.append(run.misses)
+    assert (misses, run.after, run.items, run.items_split) == ([1, 2, 0, 1], 3, 4, 3)
+    assert run.split is not None
+    assert (run.split.id, run.split.state, run.split.instance) == ("a:3", "waiting", "instance")
+
+
+def test_loss_marks_only_runs_that_were_open_or_due_and_never_moves_the_mark() -> None:
+    first, second = Loss(100.0, 200.0, 50), Loss(300.0, 400.0, 60)
+    runs = [
+        run_in("ready", first_revision=49, revision=49),
+        run_in("ready", first_revision=49, revision=49, updated=150.0),
+        run_in("ready", first_revision=50, revision=50),
+        run_in("ready", first_revision=70, revision=70, due_ms=120_000),
+        run_in("ready", first_revision=70, revision=70),
+        run_in("done", first_revision=49, revision=49),
+    ]
+    for run in runs:
+        states.mark_suspect(run, [first, second])
+    assert [run.suspect_since for run in runs] == [100.0, 150.0, 300.0, 120.0, None, None]
+    states.clear_suspect(runs[0])
+    states.mark_suspect(runs[0], [first, second])
+    assert runs[0].suspect_since is None
