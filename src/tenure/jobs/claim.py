@@ -93,10 +93,12 @@ class Claim:
         keeps_name = run.single_attempt and not counts
         node_id = None if keeps_name else self.worker_lease.node_id
         run.unverified = False
+        if run.parent is not None:
+            # An item's own run continues above the tokens of its loop, even where each key counts its own versions.
+            run.token += 1
         await self.storage.apply(run, states.claimed(run, self.owner, node_id, job.version, counts), self._lasts)
         self._claimed_at = run.revision
-        # An item's own run continues above the tokens of its loop, even where each key counts its own versions.
-        self._state.token = max(run.revision, run.token + 1)
+        self._state.token = max(run.revision, run.token)
         run.token = run.token if keeps_name else self._state.token
         self.lease = (_View if self.storage.blocks else _AsyncView)(self)
 
