@@ -469,14 +469,17 @@ class Dispatcher:
         """Give up the claims of attempts that could not save how they ended, or whose claiming write got no answer."""
         for claim in list(self._abandoned):
             key = (claim.run.job, claim.slot)
+            if key in self.executing:
+                continue
             if self._session is not None and claim.worker_lease is self._session.lease:
-                if key in self.executing:
-                    continue
                 self.executing[key] = (None, [])
                 try:
                     await self._clear(claim)
                 finally:
                     self.done_with(*key)
+            else:
+                # The claim has ended with its lease, but this worker passed the run over while it was still executing it.
+                self._workers_changed({claim.run.job})
             self._abandoned.remove(claim)
 
     async def _clear(self, claim: Claim) -> None:
