@@ -76,6 +76,8 @@ def stuck_worker(url: str, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
 
 def test_fenced_transaction_delays_the_takeover_of_its_own_run_alone(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "LEASE_WAIT_S", 0.05)
+    # Otherwise the successor soon terminates the transaction.
+    monkeypatch.setattr("tenure.stores.rules.leases.REVOKED_TRANSACTION_S", 60.0)
     with stuck_worker(url, "a", "b") as leases, tenure.connect(url) as other, psycopg.connect(url) as transaction:
         fence(transaction, leases["a"])
         owner = stored(other).owner

@@ -1,0 +1,158 @@
+"""A Raft group has little room for records, so it archives finished runs, and refuses new ones before it is full."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+import tenure
+from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
+from tenure.core.limits import RECORD_VALUE_MAX_BYTES
+from tenure.jobs import Job, sweep
+from tenure.jobs.storage import job_storage, keys
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import (
+    DAY,
+    Killed,
+    before_write,
+    crash,
+    entries,
+    kill,
+    pages,
+    states,
+    stored_keys,
+    sweep_now,
+)
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.fixture
+def ran() -> list[str]:
+    return []
+
+
+@pytest.fixture
+def job(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, ran: list[str]) -> Job:
+    """A job that keeps the details of one finished run, and whose archive has one bucket."""
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
+    monkeypatch.setattr(keys, "ARCHIVE_BUCKETS", 1)
+    return tenure.job(tenure_fake, "job", retention=DAY)(lambda run: ran.append(run.id))
+
+
+def finish(fake: FakeCoordinator, job: Job, ids: str) -> None:
+    for id in ids:
+        job.run(id)
+        fake.clock.advance(10)
+
+
+def details(coordinator: tenure.Coordinator) -> list[str]:
+    return [key.removeprefix("job/run/job/") for key in stored_keys(coordinator, "job/run/")]
+
+
+def test_archived_id_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+    job.submit("x")
+    tenure_fake.jobs.cancel("job", "x")
+    finish(tenure_fake, job, "abc")
+    sweep_now(job)
+    assert details(tenure_fake) == ["c"]
+    for id, state in (("a", "done"), ("b", "done"), ("x", "cancelled")):
+        with JobDriver(job) as fresh:
+            assert fresh.run(id).state == state
+        assert (job.submit(id), job.run(id).state) == (False, state)
+    assert (ran, details(tenure_fake), entries(tenure_fake)) == (["a", "b", "c"], ["c"], [])
+
+
+def test_archived_id_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+    finish(tenure_fake, job, "abc")
+    sweep_now(job)
+    tenure_fake.clock.advance(DAY - 25)
+    sweep_now(job)
+    assert [job.submit(id) for id in "abc"] == [True, False, False]
+    tenure_fake.clock.advance(25)
+    sweep_now(job)
+    assert stored_keys(tenure_fake, "job/archive/") == []
+
+
+def test_id_that_is_archived_during_its_submission_does_not_run_again(
+    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish(tenure_fake, job, "ab")
+    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and bool(value), lambda: sweep_now(job))
+    assert not job.submit("a")
+    JobDriver(job).advance(0)
+    assert ran == ["a", "b"]
+
+
+def test_worker_does_not_run_an_archived_id_before_its_submitter_has_withdrawn_it(
+    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish(tenure_fake, job, "ab")
+    sweep_now(job)
+    driver = JobDriver(job)
+    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, lambda: driver.advance(0))
+    assert not job.submit("a")
+    assert ran == ["a", "b"]
+
+
+def test_archived_id_does_not_run_again_after_its_submitter_has_crashed(
+    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish(tenure_fake, job, "ab")
+    sweep_now(job)
+    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, kill)
+    crash(job)
+    assert job.run("a").state == "done"
+    JobDriver(job).advance(0)
+    assert (ran, states(tenure_fake), entries(tenure_fake)) == (["a", "b"], {}, [])
+
+
+def test_crash_of_a_sweep_forgets_no_id(
+    tenure_fake: FakeCoordinator, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish(tenure_fake, job, "ab")
+    before_write(monkeypatch, lambda key, _: key.startswith("job/archive/"), kill)
+    with pytest.raises(Killed):
+        sweep_now(job)
+    assert not job.submit("a")
+
+
+def test_loop_is_not_archived_while_an_item_of_it_is_open(tenure_fake: FakeCoordinator, job: Job) -> None:
+    loop = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.attempt > 1 or 1 / 0)
+    finish(tenure_fake, loop, "a")
+    finish(tenure_fake, job, "bc")
+    sweep_now(job)
+    assert details(tenure_fake) == ["a", "a:1", "c"]
+    assert loop.run("a:1").state == "done"
+
+
+def test_busy_worker_archives_without_waiting_for_the_next_sweep(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("DETAILS_KEPT", 2), ("ARCHIVE_AFTER_ATTEMPTS", 10), ("SWEEP_MIN_S", 0.0)):
+        monkeypatch.setattr(sweep, name, value)
+    with tenure.job(tenure_local, "job")(lambda run: None) as job:
+        for number in range(10):
+            job.submit(str(number))
+        eventually(lambda: len(details(tenure_local)) == 2, 20)
+        assert not any(job.submit(str(number)) for number in range(10))
+
+
+@pytest.mark.parametrize("filled", [job_storage.FULL_AT - 0.005, pytest.param(0.0, marks=pytest.mark.long)])
+@pytest.mark.slow
+def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
+    tenure_local: tenure.Coordinator, filled: float
+) -> None:
+    for number in range(int(filled * RECORDS_MAX_BYTES / RECORD_VALUE_MAX_BYTES)):
+        tenure_local.records.put(f"filler/{number}", bytes(RECORD_VALUE_MAX_BYTES))
+    job = tenure.job(tenure_local, "job")(lambda run, text: run.step("charge", lambda key: text[:4000]))
+    with pytest.raises(tenure.Unavailable, match="reserved so that open runs can finish"):
+        all(job.submit(str(number), "x" * 16_000) for number in itertools.count())
+    assert not job.submit("0")
+    tenure_local.jobs.cancel("job", "0")
+    with job:
+        eventually(lambda: not entries(tenure_local), 100)
+        assert job.submit("later", "")
+    assert [tenure_local.jobs.run("job", id).state for id in "01"] == ["cancelled", "done"]
