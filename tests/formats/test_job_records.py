@@ -87,7 +87,7 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     assert [*keys.FOLDERS.values(), keys.DECLARED] == [
         f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "control/.losses")
     ]
-    message = Message("ready", "billing", run=Ready("entry", "night", 2, 9.5, 900))
+    message = Message("ready", "billing", run=Ready("entry", "night", 2, 9.5, 900, announced=True))
     assert str(message) == "ready,billing,,entry,night,2,9.5,900"
     assert Message.parse(f"{message},later") == message
 

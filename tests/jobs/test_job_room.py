@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 
 import pytest
@@ -107,6 +108,25 @@ def test_archived_id_does_not_run_again_after_its_submitter_has_crashed(
     assert job.run("a").state == "done"
     JobDriver(job).advance(0)
     assert (ran, states(tenure_fake), entries(tenure_fake)) == (["a", "b"], {}, [])
+
+
+def test_started_worker_does_not_run_an_archived_id_that_an_operator_retries(
+    tenure_local: tenure.Coordinator, ran: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
+    job = tenure.job(tenure_local, "job")(lambda run: ran.append(run.id))
+    assert [job.run(id).state for id in "ab"] == ["done"] * 2
+    sweep_now(job)
+    with job:
+        job.submit("c")
+        eventually(lambda: "c" in ran, 20)
+        before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, kill)
+        crash(job)
+        # The worker may have found it by a poll already.
+        with contextlib.suppress(tenure.UsageError):
+            tenure_local.jobs.retry("job", "a")
+        eventually(lambda: not entries(tenure_local), 20)
+    assert ran == ["a", "b", "c"]
 
 
 def test_crash_of_a_sweep_forgets_no_id(

@@ -65,7 +65,7 @@ async def holding(job: Definition, names: Sequence[str], wait_time: float) -> As
                 lease.release_soon()
 
 
-async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str) -> Outcome:
+async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str, *, announced: bool = False) -> Outcome:
     """Make one attempt of the run that a queue entry points to, if it is free. Raises CoordinationError if that cannot be found out."""
     storage = job.storage
     await storage.refresh_controls(worker.controls_age_s)
@@ -76,13 +76,13 @@ async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str) ->
         return Outcome("not_now")
     if run is None or run.entry != entry:
         return Outcome("taken" if await storage.drop_entry(entry, run) else "not_now")
-    if (refusal := await why_not(job, worker, run)) is not None:
+    if (refusal := await why_not(job, worker, run, announced=announced)) is not None:
         return refusal
     async with holding(job, job.resources, LEASE_WAIT_S) as resources:
         return Outcome("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
-async def why_not(job: Definition, worker: Worker, run: RunRecord) -> Outcome | None:
+async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced: bool = False) -> Outcome | None:
     """Return None if this worker may claim the run. The caller must not be executing it already."""
     due, owner = states.ready_at(run), run.owner
     if due is None:
@@ -93,7 +93,11 @@ async def why_not(job: Definition, worker: Worker, run: RunRecord) -> Outcome | 
         alive = worker.is_alive(owner)
         if alive or (alive is None and not await has_ended(job.storage, owner)):
             return Outcome("taken", owner)
-    return await _verify_origin(job, run) if run.unverified else None
+    if run.unverified:
+        return await _verify_origin(job, run)
+    # A submitter withdraws a run whose id is in the archive, and announces only the others. But it may be slow, or have died.
+    checked = run.began is not None or (announced and run.revision == run.first_revision)
+    return Outcome("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
 
 def _is_paused(job: Definition, run: RunRecord) -> bool:

@@ -122,8 +122,7 @@ class JobStorage(Access):
             return False
         run.first_revision = run.revision
         # A sweep adds an id to the archive before it deletes the run, so the archive is read after the write.
-        if archives and await self.archived(run.job, run.id) is not None:
-            await self.discard(run)
+        if archives and await self.withdraw_if_archived(run):
             return False
         if archives and notify:
             await self.announce(run)
@@ -308,6 +307,13 @@ class JobStorage(Access):
         key, digest = keys.bucket(job, id)
         found = await self._get(key)
         return _unpack(key, found.value).get(digest) if found else None
+
+    async def withdraw_if_archived(self, run: RunRecord) -> bool:
+        """Delete a new run if its id has run before. Returns whether it has."""
+        if run.parent is not None or await self.archived(run.job, run.id) is None:
+            return False
+        await self.discard(run)
+        return True
 
     async def archive(self, run: RunRecord) -> None:
         key, digest = keys.bucket(run.job, run.id)

@@ -12,13 +12,17 @@ Kind = Literal["ready", "cancel", "control", "workers", "died"]
 
 
 class Ready(NamedTuple):
-    """What a worker needs to know about a run in order to decide whether and when to claim it."""
+    """What a worker needs to know about a run in order to decide whether and when to claim it.
+
+    ``announced`` means that it came in a notification, and not from a listing.
+    """
 
     entry: str
     slot: str
     version: int
     due: float
     bypassed_pause: int | None
+    announced: bool = False
 
     @classmethod
     def of(cls, entry: str, run: RunRecord) -> Ready:
@@ -50,7 +54,8 @@ class Message(NamedTuple):
             kind, job, name, *more = text.split(",")
             if kind == "ready":
                 entry, run_slot, version, due, pause = more[:5]
-                return cls("ready", job, name, Ready(entry, run_slot, int(version), float(due), int(pause) or None))
+                run = Ready(entry, run_slot, int(version), float(due), int(pause) or None, announced=True)
+                return cls("ready", job, name, run)
             kinds: tuple[Kind, ...] = get_args(Kind)
             return cls(kinds[kinds.index(kind)], job, name)
         return None

@@ -493,7 +493,7 @@ class Dispatcher:
                     await storage.apply(run, states.requeued(run))
                 elif run.revision == claim.run.revision:
                     await storage.save(run)
-                elif run.owner is None:
+                elif run.owner is None and run.instance == claim.run.instance:
                     await storage.announce(run)
                 return
 

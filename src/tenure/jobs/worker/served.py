@@ -177,7 +177,8 @@ class Served:
         if run is not None:
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
             self._execute(
-                lambda: work_on(self.job, worker, run.slot, run.entry), lambda found: self._worked(run, found)
+                lambda: work_on(self.job, worker, run.slot, run.entry, announced=run.announced),
+                lambda found: self._worked(run, found),
             )
         elif ticks:
             self._tick_at, since_ms = math.inf, self._waiting_since_ms
