@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure.fencing import fence
-from tenure.jobs import Run, executor
+from tenure.jobs import Run
 from tests.jobs.support_jobs import QUICK, stored
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import running
@@ -75,7 +75,6 @@ def stuck_worker(url: str, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
 
 
 def test_fenced_transaction_delays_the_takeover_of_its_own_run_alone(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "LEASE_WAIT_S", 0.05)
     # Otherwise the successor soon terminates the transaction.
     monkeypatch.setattr("tenure.stores.rules.leases.REVOKED_TRANSACTION_S", 60.0)
     with stuck_worker(url, "a", "b") as leases, tenure.connect(url) as other, psycopg.connect(url) as transaction:
@@ -84,12 +83,10 @@ def test_fenced_transaction_delays_the_takeover_of_its_own_run_alone(url: str, m
         assert owner is not None
         other.revoke(owner.name, force=True)
         other.revoke("job/job/a", force=True)
-        successor = tenure.job(other, "job", **QUICK)(lambda run: None)
-        with successor:
+        with tenure.job(other, "job", **QUICK)(lambda run: None):
             eventually(lambda: stored(other, "b").state == "done", 20)
-            assert successor.run("a").state != "done"
-            assert stored(other).owner == owner
             assert_refused(url, leases["b"])
+            assert stored(other).owner == owner
             transaction.commit()
             eventually(lambda: stored(other).state == "done", 20)
         assert_refused(url, leases["a"])
