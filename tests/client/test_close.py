@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -37,6 +38,17 @@ def test_an_error_in_at_close_keeps_no_caller_of_close_waiting() -> None:
     async def tell(world: World) -> None:
         opened = Coordinator(RaftBackend(world.cluster.connector(), env=world.env, at_close=raising))
         await asyncio.wait_for(opened.aio.close(limit=0), 5)
+
+    story(tell)
+
+
+def test_stopped_client_schedules_no_beat() -> None:
+    async def tell(world: World) -> None:
+        loop = world.aio._backend.loop
+        await world.aio.close(limit=0)
+        with mock.patch.object(loop, "post") as post:
+            loop.ensure_beat()
+        assert not post.called
 
     story(tell)
 

@@ -138,7 +138,9 @@ class CallLoop:
 
     def ensure_beat(self) -> None:
         """Let the I/O thread call ``catch_up`` within half a second."""
-        self.post(self.catch_up)
+        # A stopped loop no longer recognizes its own thread, so ``catch_up`` would ask for itself again without end.
+        if not self.stopped:
+            self.post(self.catch_up)
 
     def stood_still_s(self) -> float:
         """For how many seconds this process has stood still. 0.0 if it runs, or if the backend cannot tell."""
