@@ -121,7 +121,7 @@ async def _survey(job: Definition, storage: JobStorage, before: float) -> _Surve
 async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str, str]) -> None:
     """Delete the entries that no run names, and write those that are missing. Only crashes and lost writes leave either."""
     listed = {entry.key: entry.run.id for entry in await storage.open_entries(job.name)}
-    for key in listed.keys() ^ named.keys():
+    for key in sorted(listed.keys() ^ named.keys()):
         try:
             run = await storage.peek(job.name, slot(listed.get(key) or named[key]))
         except Unreadable:

@@ -102,7 +102,7 @@ class Dispatcher:
         # When each claim's entry is to be marked, and whether ``began`` has entered it in ``executing``.
         self._claims: dict[Claim, tuple[float, bool]] = {}
         self._abandoned: list[Claim] = []
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: dict[asyncio.Task[Any], None] = {}
         self._background: dict[str, tuple[object, asyncio.Task[Any]]] = {}
         self._due = dict.fromkeys(("roster", "queue", "promote"), 0.0) | dict.fromkeys(("mark", "history"), math.inf)
         self._alarm = asyncio.Event()
@@ -170,8 +170,8 @@ class Dispatcher:
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[Any]:
         task = asyncio.get_running_loop().create_task(work, name="tenure jobs")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
         return task
 
     def done_with(self, job: str, run_slot: str) -> None:
@@ -290,8 +290,9 @@ class Dispatcher:
 
     async def _farewell(self) -> None:
         self._leave()
-        for task in self._tasks - {asyncio.current_task()}:
-            task.cancel()
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
         try:
             if (session := self._session) is not None:
                 await self.storage.release(session.lease)
@@ -507,7 +508,7 @@ class Dispatcher:
                 await self.storage.mark_claimed(entry, claim.owner)
 
     async def _record_history(self) -> None:
-        for name in {served.job.name for served in self._served}:
+        for name in sorted({served.job.name for served in self._served}):
             await self._guarded(self.storage.record_history(name), name)
 
     async def _start_promoting(self) -> None:

@@ -59,7 +59,7 @@ class Roster:
     async def refresh(self) -> bool:
         """Read the workers again, and remove those that have died. Returns whether this worker's own record was there."""
         records, live = await self._storage.workers(), await self._storage.live_workers()
-        for name in records.keys() - live - {self.own}:
+        for name in sorted(records.keys() - live - {self.own}):
             if is_worker_lease(name) and (name in self._dead or await has_ended(self._storage, records[name].lease)):
                 await self._bury(name)
         alive = {name: worker for name, worker in records.items() if name in live and name not in self._dead}
