@@ -64,18 +64,28 @@ class StoreBackend(Backend):
     Args:
         known: what the store promised at an earlier contact. Without that, ``promises`` are cautious until the store has answered.
         witness: whether to watch the other processes of this machine, and to be watched by them.
+        loop: a loop that runs elsewhere, as in a simulation. None: the backend starts an I/O thread of its own.
     """
 
     loop: StoreLoop
     carries_messages = True
 
-    def __init__(self, target: Target, timeout_s: float, known: Promises | None = None, witness: bool = False) -> None:
-        io = IoThread("tenure-io", LoopEnv)
-        try:
-            loop = StoreLoop(io.env, target, accepted=known is not None)
-        except BaseException:
-            io.stop()
-            raise
+    def __init__(
+        self,
+        target: Target,
+        timeout_s: float,
+        known: Promises | None = None,
+        witness: bool = False,
+        loop: StoreLoop | None = None,
+    ) -> None:
+        io = None
+        if loop is None:
+            io = IoThread("tenure-io", LoopEnv)
+            try:
+                loop = StoreLoop(io.env, target, accepted=known is not None)
+            except BaseException:
+                io.stop()
+                raise
         super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
