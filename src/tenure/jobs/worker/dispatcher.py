@@ -49,7 +49,7 @@ JOBS_PER_POLL: Final = 4
 BURST_S: Final = 0.25
 SKEW_WARNED_S: Final = 30.0
 
-_dispatchers: Final[WeakKeyDictionary[Backend, dict[float, Dispatcher]]] = WeakKeyDictionary()
+_dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
 
 
 def serve(served: Served) -> None:
@@ -62,7 +62,7 @@ def serve(served: Served) -> None:
             served.gone.set_result(None)
             return
         running = _dispatchers.setdefault(backend, {})
-        dispatcher = running.get(lease_time) or running.setdefault(lease_time, Dispatcher(coordinator, lease_time))
+        dispatcher = running.get(lease_time) or running.setdefault(lease_time, JobDispatcher(coordinator, lease_time))
         dispatcher.add(served)
 
     if not backend.loop.post(add):
@@ -72,7 +72,7 @@ def serve(served: Served) -> None:
 class _Session:
     """The ``Worker`` for one lease of the dispatcher."""
 
-    def __init__(self, dispatcher: Dispatcher, lease: AnyLease) -> None:
+    def __init__(self, dispatcher: JobDispatcher, lease: AnyLease) -> None:
         self._dispatcher, self._post = dispatcher, dispatcher.backend.loop.post
         self.lease = lease
         self.record = WorkerRecord(owner_of(lease), lease.node_id)
@@ -88,7 +88,7 @@ class _Session:
         self._post(self._dispatcher.ended, claim)
 
 
-class Dispatcher:
+class JobDispatcher:
     """The ``Host`` of its jobs. Create and use it on the I/O thread."""
 
     def __init__(self, coordinator: AsyncCoordinator, lease_time: float) -> None:
