@@ -148,7 +148,12 @@ def _loader(hint: Any) -> _Load:
     return functools.partial(_checked, (*options, int) if float in options else options)
 
 
+# An integer may be a very large item, but arithmetic on times must be able to convert it to a float.
+_LIMITS: Final[dict[type, float]] = {float: 1e18, int: 1e300}
+
+
 def _checked(allowed: tuple[type, ...], value: Any) -> Any:
-    if type(value) not in allowed or (type(value) is float and not -1e18 < value < 1e18):
+    limit = _LIMITS.get(type(value))
+    if type(value) not in allowed or (limit is not None and not -limit < value < limit):
         raise TypeError(value)
     return value

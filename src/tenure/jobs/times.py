@@ -14,6 +14,7 @@ from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCH
 
 CatchUp = Literal["latest", "none", "all"]
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_LATEST_MS: Final = 250_000_000_000_000
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -113,8 +114,8 @@ def zone_of(value: object) -> tzinfo:
 
 
 def at(ms: int) -> datetime:
-    """A time in milliseconds since 1970, in UTC."""
-    return EPOCH + timedelta(milliseconds=ms)
+    """A time in milliseconds since 1970, in UTC. One that a broken clock has written is clamped."""
+    return EPOCH + timedelta(milliseconds=min(max(ms, 0), _LATEST_MS))
 
 
 def ms_of(seconds: float) -> int:
