@@ -8,7 +8,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from tenure.jobs import health
@@ -93,9 +93,10 @@ def _from_summary(run: Summary) -> Run:
 
 @dataclass
 class Job:
-    """What is derived from a job's records once for all viewers. Only ``status`` grows with the number of open runs.
+    """What is derived from a job's records once for all viewers.
 
     Attributes:
+        status: of its open runs, only the oldest is kept, so that a backlog does not stay in memory.
         counts: the number of open runs in each of ``OPEN_STATES``.
         suspect: the number of open runs about which the store may have lost writes.
         urgent: the first open runs, in the order of ``OPEN_STATES``.
@@ -147,7 +148,9 @@ def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[
 
 
 def _job(status: JobStatus, now: float, runs_max: int) -> Job:
-    job = Job(status, health.findings(status, now), Counter(map(shown_state, status.open)))
+    job = Job(
+        replace(status, open=status.open[:1]), health.findings(status, now), Counter(map(shown_state, status.open))
+    )
     job.suspect = sum(run.suspect_since is not None for run in status.open)
     urgent = sorted(status.open, key=lambda run: (OPEN_STATES.index(shown_state(run)), run.suspect_since is None))
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
