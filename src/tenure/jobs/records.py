@@ -407,9 +407,10 @@ class History(Stored):
 
 @dataclass
 class Swept(Stored):
-    """When a worker last began to delete a job's old records."""
+    """When a worker last began to delete a job's old records, and when the last repair after a loss of writes began that was completed."""
 
     at: float
+    repaired: float = 0.0
 
 
 @dataclass

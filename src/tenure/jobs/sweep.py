@@ -11,10 +11,12 @@ from tenure.jobs import states
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import HISTORY_LENGTH, Cursor, RunRecord, Swept
-from tenure.jobs.storage import SOON_S, JobStorage, slot
+from tenure.jobs.storage import PENDING_S, SOON_S, JobStorage, slot
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
+# A repair that has begun and is not complete after this long is begun again.
+RETRY_S: Final = 15.0
 # On a backend with little room, a job keeps the details of so many finished runs. The older ones go to the archive.
 DETAILS_KEPT: Final = 1000
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
@@ -38,16 +40,36 @@ async def next_turn(job: Definition, storage: JobStorage) -> float:
     now = storage.earliest()
     if (last := await storage.read(Swept, job.name)) is None:
         await storage.write(job.name, last := Swept(now))
-    return min(last.at, now) + interval(job)
+    return min(min(last.at, now) + interval(job), _repair_turn(await _repair_due(storage, last), last, now))
+
+
+async def _repair_due(storage: JobStorage, last: Swept) -> float:
+    """A loss of writes can leave an open run without its entry, because the two are written one after the other.
+
+    So a job is swept right after a loss, and again when the writes that were then in progress must have arrived.
+    """
+    times = [loss.until + delay_s for loss in await storage.losses() for delay_s in (0.0, PENDING_S)]
+    return min((each for each in times if each > last.repaired), default=math.inf)
+
+
+def _repair_turn(due: float, last: Swept, now: float) -> float:
+    """Another worker may be in the middle of it."""
+    return last.at + RETRY_S if due <= last.at <= now else due
 
 
 async def sweep_if_due(job: Definition, storage: JobStorage, *, early: bool = False) -> None:
     """Sweep, unless another process has done so lately. A record holds the time of the last sweep, so short scripts take turns too."""
     last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
-    if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
-        last.at = now
-        if await storage.write(job.name, last):
-            await sweep(job, storage)
+    due = await _repair_due(storage, last)
+    if now < _repair_turn(due, last, now) and abs(now - last.at) < (SWEEP_MIN_S if early else 0.99 * interval(job)):
+        return
+    last.at, repairs = now, due <= now
+    if await storage.write(job.name, last):
+        await sweep(job, storage)
+        while repairs and not job.stopping.is_set():
+            last = await storage.read(Swept, job.name) or Swept(now)
+            last.repaired = max(last.repaired, now)
+            repairs = not await storage.write(job.name, last)
 
 
 async def sweep(job: Definition, storage: JobStorage) -> None:

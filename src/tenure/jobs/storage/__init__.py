@@ -1,6 +1,6 @@
 """Every key that jobs use, and every read and write of them. ``keys.py`` has the layout."""
 
-from tenure.jobs.storage.job_storage import SOON_S, JobStorage, Problems
+from tenure.jobs.storage.job_storage import PENDING_S, SOON_S, JobStorage, Problems
 from tenure.jobs.storage.keys import (
     ID_MAX_CHARACTERS,
     NOTIFY,
@@ -17,6 +17,7 @@ from tenure.jobs.storage.messages import Message, Ready
 __all__ = [
     "ID_MAX_CHARACTERS",
     "NOTIFY",
+    "PENDING_S",
     "SOON_S",
     "JobStorage",
     "Message",

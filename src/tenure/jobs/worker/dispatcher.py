@@ -111,7 +111,7 @@ class JobDispatcher:
         self._last_message = -math.inf
         self._last_wall = 0.0
         self._skewed = self._closed = False
-        self._losses: object = None
+        self._losses: object = ()
         self._unsubscribe = self._subscribe()
         self.backend.loop.open_calls[self] = None
         self.spawn(self._run())
@@ -401,9 +401,7 @@ class JobDispatcher:
     async def _register(self) -> None:
         losses = self.backend.known_losses()
         if losses is not None and losses != self._losses:
-            if self._losses is not None:
-                self._start_over()
-                self._keep_running("repair", losses, self._repair)
+            self._start_over()
             self._losses = losses
         waiting = [served for served in self._served if not served.registered and not served.stopping]
         done = await asyncio.gather(*(self._guarded(self._register_one(each), each.job.name) for each in waiting))
@@ -523,10 +521,8 @@ class JobDispatcher:
 
     async def _sweep(self, served: Served) -> None:
         crowded, served.attempts = sweep.is_crowded(self.storage, served.attempts), 0
-        served.sweep_at = self.storage.earliest() + sweep.interval(served.job)
+        served.sweep_at = self.storage.earliest() + min(sweep.interval(served.job), sweep.RETRY_S)
         await sweep.sweep_if_due(served.job, self.storage, early=crowded)
-
-    async def _repair(self) -> None:
-        """A write of a run may have survived a loss without the entry that was written just before it."""
-        for served in list(self._served):
-            await sweep.sweep_if_due(served.job, self.storage, early=True)
+        served.sweep_at = await sweep.next_turn(served.job, self.storage)
+        # Another job may be due, too.
+        self._alarm.set()
