@@ -237,8 +237,7 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
             group,
             tenure.connect(group.endpoints) as coordinator,
         ):
-            elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(lease_time=10, auto_extend=True))
-            with tenure.leader_scheduled(elector, "nightly-report", every=0.1)(lambda due: over.wait(120)):
+            with tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)):
                 expected = {
                     ("TenureDiskNearlyFull", ""),
                     ("TenureDiskSlow", ""),

@@ -74,13 +74,13 @@ def failed_run(fake: FakeCoordinator, stack: ExitStack) -> None:
 def schedule_that_always_fails(fake: FakeCoordinator, stack: ExitStack) -> None:
     stack.enter_context(tenure.scheduled(fake, NAME, every=10, lease_time=LEASE_S)(fail))
     eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
+
+    def has_failed(count: int) -> bool:
+        return [run.outcome for run in fake.jobs.state(NAME).runs] == ["failed"] * count
+
     for count in (1, 2, 3):
-        next_run = fake.jobs.state(NAME).next_run
-        assert next_run is not None
-        fake.clock.advance(next_run.timestamp() - JobStorage(fake).now() + 1)
-        eventually(
-            lambda count=count: [run.outcome for run in fake.jobs.state(NAME).runs] == ["failed"] * count, WITHIN_S
-        )  # type: ignore[misc]  # mypy cannot infer a default
+        fake.clock.advance(10)
+        eventually(partial(has_failed, count), WITHIN_S)
 
 
 def run_in_doubt(fake: FakeCoordinator, stack: ExitStack) -> None:
@@ -113,7 +113,12 @@ def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
 
 def backlog_behind_a_slow_run(fake: FakeCoordinator, stack: ExitStack) -> None:
     over, begun = threading.Event(), threading.Event()
-    job = tenure.job(fake, NAME, concurrency=1, lease_time=LEASE_S)(lambda run: (begun.set(), over.wait()))
+
+    @tenure.job(fake, NAME, concurrency=1, lease_time=LEASE_S)
+    def job(run: Any) -> None:
+        begun.set()
+        over.wait()
+
     job.submit("a")
     job.submit("b")
     stack.enter_context(job)

@@ -196,7 +196,7 @@ class _Application:
             # The job's problems already report a run that cannot be read.
             with contextlib.suppress(Unreadable):
                 record = await read_record(storage, name_slot(name), id)
-                run = record and from_record(record, storage.now())
+                run = None if record is None else from_record(record, storage.now())
         return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run)})
 
     async def _metrics(self, request: Request) -> Response:
