@@ -180,7 +180,7 @@ def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> Non
 
 def test_only_the_job_storage_spells_keys_of_jobs() -> None:
     spelled = [
-        f"{name}:{node.lineno} {node.value}"
+        f"{name}:{node.lineno} {node.value!r}"
         for name in files(*PRODUCT)
         if not name.startswith("src/tenure/jobs/storage/")
         for node in nodes(name)

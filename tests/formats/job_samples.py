@@ -37,7 +37,7 @@ RUN = r.RunRecord(
     2,
     state="running",
     updated=8.5,
-    entry="job/queue/billing/0000000001500.0.0b",
+    entry="job/queue/billing/00000000001500000.0.0b",
     first_revision=3,
     args=["a"],
     loop=True,

@@ -78,8 +78,8 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     entry = json.loads(tenure_local.records.get(f"job/run/billing/{hashed}").value)["entry"]  # type: ignore[union-attr]
     assert entry.startswith("job/queue/billing/")
     assert {"job/about/billing", "job/control/billing", entry} <= {key for key, _ in tenure_local.records.list()}
-    assert keys.EntryKey.of("job/later/0000000001500.3.0b/billing") == ("billing", 1.5, 3)
-    assert keys.EntryKey.of("job/parked/billing/0000000001500.3.0b") == ("billing", 1.5, 3)
+    assert keys.EntryKey.of("job/later/00000000001500000.3.0b/billing") == ("billing", 1.5, 3)
+    assert keys.EntryKey.of("job/parked/billing/00000000001500000.3.0b") == ("billing", 1.5, 3)
     assert keys.resolution_key(ITEM, "k2", 7) == "job/resolution/billing/b1/k2/7"
     assert keys.run_lease_name("billing", "night") == "job/billing/night"
     assert keys.worker_key("job/.worker/0a") == "job/worker/0a"

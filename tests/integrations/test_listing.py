@@ -49,6 +49,7 @@ def test_request_from_before_a_loss_of_writes_is_skipped_and_a_later_one_is_foll
     beat.jobs.declare_restore()
     # This writes the record with the request again, after the loss.
     beat.jobs.pause("report")
+    beat.jobs.resume("report")
     beat.entries[0] = entry
     beat.settle()
     state = beat.jobs.state("report")
