@@ -209,7 +209,9 @@ def test_schedule_whose_name_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoo
     with JobDriver(times.periodic(catch_up=catch_up)) as driver:
         held = tenure_fake.acquire("job", lease_time=3600)
         assert held is not None
-        driver.advance(4 * PERIOD)
+        driver.advance(PERIOD)
+        assert problem_ids(tenure_fake) == []
+        driver.advance(3 * PERIOD)
         assert (times.ran, problem_ids(tenure_fake)) == ([], ["job:overdue"])
         held.release()
         driver.advance(PERIOD)
@@ -222,6 +224,7 @@ def test_jitter_is_not_late(tenure_fake: FakeCoordinator) -> None:
         assert ids_after(tenure_fake, PERIOD + 600 + LATE_S) == ["job:overdue"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 19, 20, RECORDS_READ + 2])
 def test_any_number_of_hung_runs_takes_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
     with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):

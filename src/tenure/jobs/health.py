@@ -73,7 +73,7 @@ def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
 def findings(job: JobStatus, now: float) -> list[Finding]:
     """At most one of each kind, the most urgent first."""
     first: dict[ProblemKind, Finding] = {}
-    checks = (_unreadable, _failed, _no_worker, _overdue, _in_doubt, _duplicates, _too_long, _retrying)
+    checks = (_unreadable, _failed, _no_worker, _overdue, _skipping, _in_doubt, _duplicates, _too_long, _retrying)
     for check in checks:
         for finding in check(job, now):
             first.setdefault(finding.kind, finding)
@@ -158,6 +158,19 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Finding]:
     requested = job.requested and not job.control.request_is_paused
     if requested and now - max(job.control.requested_ms, resumed_ms) / 1000 > patience_s:
         yield Finding("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+
+
+def _skipping(job: JobStatus, now: float) -> Iterator[Finding]:
+    """With ``catch_up="none"`` the cursor keeps moving even if no run can start, for example because a resource is never released."""
+    if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
+        return
+    skip = job.cursor.skipped[-1]
+    since = max([skip.first_ms / 1000, *(run.ended for run in job.history.runs)])
+    if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > LATE_S:
+        message = (
+            f"The times from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run since."
+        )
+        yield Finding("overdue", since, f"{message} Check whether something else holds the job's name or resources.")
 
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Finding]:

@@ -82,7 +82,7 @@ class InlineWorker:
         if job.plan is not None and not changed:
             outcome, again_at = await tick(job, await self.start(), self._waiting_since_ms)
             changed = outcome.kind == "attempted"
-            if changed:
+            if outcome.kind in ("attempted", "blocked"):
                 self._waiting_since_ms = ms_of(storage.earliest())
             next_at = min(next_at, again_at or job.plan.after(ms_of(storage.earliest())) / 1000)
         return None if changed else next_at
