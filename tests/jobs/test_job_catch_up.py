@@ -95,6 +95,7 @@ def test_times_do_not_pile_up_while_another_job_holds_the_resource(tenure_fake: 
     assert (times.ran, times.skipped()) == ([5], [(1, 4, "missed")])
 
 
+@pytest.mark.slow
 def test_long_backlog_runs_in_order_with_one_open_run_at_a_time(tenure_fake: FakeCoordinator) -> None:
     times, most_open = Timeline(tenure_fake), set[int]()
 
@@ -111,6 +112,7 @@ def test_long_backlog_runs_in_order_with_one_open_run_at_a_time(tenure_fake: Fak
     assert (times.ran, most_open) == (list(range(1, 41)), {1})
 
 
+@pytest.mark.slow
 def test_only_the_newest_ranges_of_skipped_times_are_kept(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake, every=10)
     with JobDriver(times.periodic()) as driver:

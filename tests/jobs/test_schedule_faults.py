@@ -54,6 +54,7 @@ def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, 
     return failed
 
 
+@pytest.mark.slow
 @pytest.mark.shows("E6")
 @pytest.mark.parametrize("applied", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("fault", ["kill", "no answer"])

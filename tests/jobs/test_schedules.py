@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import sys
 import threading
 from collections.abc import Iterator
@@ -117,6 +118,7 @@ def test_function_gets_its_time_in_its_zone_and_holds_the_lease_of_its_name(tenu
     assert tenure_fake.state("job", consistent=True).leader is None
 
 
+@pytest.mark.slow
 @FORMS
 def test_each_time_runs_once_among_several_workers(coordinator: tenure.Coordinator, form: str) -> None:
     ran: list[datetime] = []
@@ -128,6 +130,20 @@ def test_each_time_runs_once_among_several_workers(coordinator: tenure.Coordinat
         count = len(ran)
         eventually(lambda: len(ran) > count, PATIENCE_S)
     assert ran == [ran[0] + timedelta(milliseconds=100 * number) for number in range(len(ran))]
+
+
+def test_jitter_delays_the_start_of_a_run(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(JobStorage, "random", lambda storage: 0.5)
+    times = Timeline(tenure_fake)
+    with times.periodic(jitter=10) as schedule:
+        served = schedule._served
+        assert served is not None
+        eventually(lambda: 0 < served._tick_at < math.inf, PATIENCE_S, "the worker waits for the next time")
+        # The clock is one second past a scheduled time.
+        tenure_fake.clock.advance(PERIOD + 3.9)
+        assert (times.ran, served.busy) == ([], 0)
+        tenure_fake.clock.advance(0.2)
+        eventually(lambda: times.ran == [1], PATIENCE_S)
 
 
 @pytest.mark.parametrize("error", [ValueError("mine"), SystemExit(0)], ids=repr)
@@ -194,6 +210,7 @@ def test_work_that_would_continue_after_the_lease_fails_the_run(tenure_fake: Fak
     assert future.cancelled() == (returns == "future")
 
 
+@pytest.mark.slow
 def test_schedule_that_always_fails_stores_a_count_instead_of_its_runs(tenure_fake: FakeCoordinator) -> None:
     times, most_records = Timeline(tenure_fake, every=1), 0
     tenure_fake.clock.advance(0.5)
