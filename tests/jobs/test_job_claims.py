@@ -98,6 +98,7 @@ def test_frozen_worker_does_not_bring_back_a_deleted_item(
     assert (charges.effects, states(tenure_fake), entries(tenure_fake)) == ({"ada": 1}, {}, [])
 
 
+@pytest.mark.slow
 def test_frozen_worker_does_not_bring_back_a_deleted_scheduled_run(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -249,15 +249,8 @@ def count_cases(
 
 
 @pytest.mark.parametrize("error", [Killed, no_answer])
-@pytest.mark.parametrize(
-    ("backend", "kind"),
-    [
-        (plain, "idempotent"),
-        (memory, "has a lookup"),
-        (plain, "neither"),
-        pytest.param(tenure.local, "neither", marks=LONG),
-    ],
-)
+@pytest.mark.parametrize("backend", [plain, *(pytest.param(each, marks=LONG) for each in (memory, tenure.local))])
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.shows("K1")
 def test_fault_anywhere_in_a_loop_charges_everybody_once(faults: Faults, error: Any, backend: Any, kind: str) -> None:
     faults.error = error

@@ -1,0 +1,134 @@
+"""Rare orders of events between workers, operators and sweeps. Each test guards one check in the engine."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import Run
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.sweep import promote
+from tenure.stores.lookup import NAMESPACE
+from tenure.stores.providers.memory import MemoryStore
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, before_write, crash, frozen, kill, states, stepping, stored, sweep_now
+
+pytestmark = pytest.mark.fast
+
+
+def refused(key: str) -> None:
+    raise tenure.NotDone
+
+
+def test_forgotten_call_stays_unknown_when_all_later_calls_had_no_effect(tenure_fake: FakeCoordinator) -> None:
+    """A step stores only three calls, and the oldest entry then stands for several."""
+
+    def attempt(do: Any) -> str:
+        return stepping(tenure_fake, do, key_ttl=100).run("a").state
+
+    crash(stepping(tenure_fake, kill, key_ttl=100))
+    tenure_fake.clock.advance(1)
+    attempt(frozen(tenure_fake, lambda: attempt(frozen(tenure_fake, lambda: attempt(refused), refused)), refused))
+    tenure_fake.clock.advance(100)
+    assert attempt(kill) == "in_doubt"
+
+
+def test_later_call_with_a_longer_key_ttl_does_not_prolong_the_key(tenure_fake: FakeCoordinator) -> None:
+    crash(stepping(tenure_fake, kill, key_ttl=100))
+    crash(stepping(tenure_fake, kill, key_ttl=DAY))
+    tenure_fake.clock.advance(100)
+    assert stepping(tenure_fake, kill, key_ttl=DAY).run("a").state == "in_doubt"
+
+
+@pytest.mark.parametrize("repeated", [True, False])
+def test_repeated_call_that_outlasts_its_key_is_listed(tenure_fake: FakeCoordinator, repeated: bool) -> None:
+    if repeated:
+        crash(stepping(tenure_fake, kill, key_ttl=10))
+    assert stepping(tenure_fake, lambda key: tenure_fake.clock.advance(11), key_ttl=10).run("a").state == "done"
+    assert len(tenure_fake.jobs.duplicates()) == repeated
+
+
+def test_resolution_during_a_lookup_waits_for_the_attempt_and_then_wakes_the_run(tenure_fake: FakeCoordinator) -> None:
+    owners: list[object] = []
+
+    def lookup(key: str) -> None:
+        tenure_fake.jobs.resolve("job", "a", done=True)
+        owners.append(stored(tenure_fake).owner)
+
+    crash(stepping(tenure_fake, kill))
+    assert stepping(tenure_fake, kill, lookup=lambda key: None).run("a").state == "in_doubt"
+    tenure_fake.clock.advance(2)
+    assert stepping(tenure_fake, kill, lookup=lookup).run("a").state == "ready"
+    assert owners[0] is not None
+    assert stepping(tenure_fake, kill).run("a").state == "done"
+
+
+def test_no_step_begins_while_an_operator_is_trying_to_cancel_the_run(tenure_fake: FakeCoordinator) -> None:
+    @tenure.job(tenure_fake, "job")
+    def job(run: Run) -> None:
+        without_loop(JobStorage(tenure_fake).change_control("job", lambda control: control.cancelling.append("a")))
+        run.step("charge", kill)
+
+    assert job.run("a").state == "cancelled"
+
+
+def test_worker_whose_lease_has_ended_uses_up_no_attempt(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: tenure_fake.lose("job/job/a"))
+    state = stepping(tenure_fake, kill).run("a")
+    assert (state.state, state.attempts) == ("ready", 0)
+
+
+def test_claim_ends_with_the_lease_that_fences_its_writes(tenure_fake: FakeCoordinator) -> None:
+    lost: list[bool] = []
+
+    @tenure.job(tenure_fake, "job")
+    def job(run: Run) -> None:
+        tenure_fake.records.put("progress", b"", lease=run.lease)
+        tenure_fake.lose("job/job/a")
+        lost.append(run.lease.lost.is_set())
+
+    JobDriver(job).run("a")
+    assert lost == [True]
+
+
+def test_verify_notices_that_the_lease_of_the_worker_has_ended() -> None:
+    url = f"memory://{uuid4().hex}"
+    with tenure.connect(url) as coordinator:
+
+        @tenure.job(coordinator, "job")
+        def job(run: Run) -> None:
+            del MemoryStore(url, NAMESPACE)._table.documents["n/job/job/a"]
+            run.lease.verify()
+
+        assert "LeaseLostError" in str(job.run("a").error)
+
+
+def test_moving_delayed_runs_into_the_queue_does_not_interrupt_one_that_is_running(
+    tenure_fake: FakeCoordinator,
+) -> None:
+    tenure.job(tenure_fake, "job", backoff=(1000, 1000))(lambda run: 1 / 0).run("a")
+    tenure_fake.clock.advance(1000)
+    job = tenure.job(tenure_fake, "job")(lambda run: without_loop(promote(JobStorage(tenure_fake))))
+    assert job.run("a").state == "done"
+
+
+def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_fake, "job", retention=100)(lambda run: None)
+    job.run("a")
+    tenure_fake.clock.advance(101)
+
+    def overtake() -> None:
+        sweep_now(job)
+        assert job.submit("a")
+
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", overtake)
+    sweep_now(job)
+    assert states(tenure_fake) == {"a": "ready"}
