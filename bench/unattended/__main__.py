@@ -1,0 +1,137 @@
+"""The command: its options, the order of the faults, the progress lines and the verdict."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from bench.billing.service import Payments
+from bench.billing.shop import Shop
+from bench.billing.workers import WORKERS
+from bench.report import say
+from bench.unattended.application import CUSTOMERS, NIGHT_S
+from bench.unattended.stores import STORES, Fault
+from bench.unattended.trial import Halted, Trial
+
+DESCRIPTION = f"""\
+Checks that jobs get through crashes and maintenance without an operator.
+
+{WORKERS} worker processes bill {CUSTOMERS} customers every "night" (every {NIGHT_S} s), and execute a submitted run for each order.
+Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts both.
+Each round has worker kills, a rolling deployment, an outage of the service, and the faults of the store:
+
+  postgresql  a base backup, a vacuum, a crash with and without surviving workers, a switchover to a synchronous standby
+  raft        a killed leader, a killed follower, a restart of all nodes with and without surviving workers
+  redis       a restart and a failover, which both lose writes; the ids are then submitted again, and there are no receipts
+
+The exit status is 0 if nothing happened twice, nothing was lost, and coordinator.jobs.problems() is empty at the end.
+The only exception is a receipt whose call was interrupted, which must be listed as in doubt. Otherwise the status is 1.
+"""
+EPILOG = """\
+It starts its own servers, and needs Linux and the packages pytest and psycopg.
+For postgresql it also needs PostgreSQL's programs, and for redis the program redis-server and the package redis.
+
+    python -m bench.unattended                          all three stores, one after the other
+    python -m bench.unattended postgresql --rounds 1    a first look
+    python -m bench.unattended raft --keep logs         keep the workers' log
+"""
+COMMON: dict[str, Fault] = {
+    "worker kills": Trial.kill_workers,
+    "rolling deployment": Trial.deploy,
+    "outage of the service": Trial.interrupt_service,
+}
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "python -m bench.unattended",
+        description=DESCRIPTION,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("stores", nargs="*", metavar="STORE", help=f"{', '.join(STORES)} (default: all)")
+    add("--rounds", type=int, default=3, help="how often each fault occurs (default 3)")
+    add("--kills", type=int, default=10, help="SIGKILLs of workers in each round (default 10)")
+    add("--rate", type=float, default=30, help="the most orders per second (default 30)")
+    add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
+    add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
+    add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
+    add("--patience", type=int, default=90, metavar="S", help="fail if the work stops for this long (default 90)")
+    add("--seed", type=int, default=1, help="chooses the killed workers and the unanswered calls (default 1)")
+    add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
+    options = parser.parse_args()
+    if unknown := set(options.stores) - set(STORES):
+        parser.error(f"unknown store {min(unknown)!r}: choose from {', '.join(STORES)}")
+    if min(options.rounds, options.rate, options.lease) <= 0:
+        parser.error("--rounds, --rate and --lease must be positive")
+    return options
+
+
+def go_through(trial: Trial, store: str, faults: dict[str, Fault]) -> None:
+    """Cause each fault, and wait until the work continues. Raises Halted if it does not."""
+    plan = list(faults.items()) * trial.options.rounds
+    trial.await_new_order()
+    trial.await_night()
+    for number, (name, fault) in enumerate(plan, 1):
+        trial.let_pass(trial.options.pause)
+        sys.stderr.write(f"{store} [{number}/{len(plan)}] {name}: ")
+        sys.stderr.flush()
+        began = time.monotonic()
+        fault(trial)
+        trial.await_new_order()
+        took = time.monotonic() - began
+        say(f"over after {took:.1f} s, {len(trial.service.charges)} charges so far", sys.stderr)
+    say(f"{store}: waiting for the remaining work", sys.stderr)
+    trial.drain()
+
+
+def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
+    """Print the figures and the verdict for one store, and return whether it has passed."""
+    directory.mkdir(parents=True)
+    with ExitStack() as stack:
+        servers = STORES[store](stack, options, directory)
+        service = stack.enter_context(Payments(True, latency_s=0.01, unanswered=0.003, seed=options.seed).serving())
+        shop = Shop(
+            program="bench.unattended.application",
+            connect=servers.url,
+            port=service.server_address[1],
+            keys=True,
+            lease=options.lease,
+            billing_only=servers.loses_writes,
+        )
+        trial = stack.enter_context(closing(Trial(options, shop, service, directory / "workers.log")))
+        halts = []
+        try:
+            go_through(trial, store, COMMON | servers.faults())
+        except Halted as error:
+            say("the work has stopped", sys.stderr)
+            halts.append(str(error))
+        figures, wrong = trial.judge()
+    say("\n".join(f"  {name}: {number}" for name, number in figures.items()))
+    if wrong := halts + wrong:
+        say("\n  ".join([f"{store}: FAILED", *wrong]))
+    else:
+        say(f"{store}: PASSED. Nothing happened twice, nothing was lost, and no step with a key needed an operator.")
+    return not wrong
+
+
+def main() -> int:
+    options = parse()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = options.keep or Path(temporary)
+        directory.mkdir(parents=True, exist_ok=True)
+        logging.basicConfig(filename=directory / "submitter.log", format="%(asctime)s %(message)s")
+        passed = [run(store, options, directory / store) for store in options.stores or STORES]
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

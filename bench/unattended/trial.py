@@ -1,0 +1,168 @@
+"""One run on one store: the application's processes, the faults that need no particular store, and the final count."""
+
+from __future__ import annotations
+
+import argparse
+import random
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import tenure
+from bench.billing.books import count
+from bench.billing.service import Payments
+from bench.billing.shop import Shop
+from bench.billing.workers import WORKERS, Workers
+from bench.unattended.application import ORDERS, accounts, night_at
+from bench.unattended.submitter import Submitter
+from tenure.jobs import Problem, RunState
+
+# An outage of the service lasts at least until this many calls have failed.
+DROPPED_CALLS = 10
+
+
+class Halted(Exception):
+    """The work has stopped. The message says what did not happen."""
+
+
+class Trial:
+    """It gives tenure no command: it only submits orders, and reads the state of the jobs at the end."""
+
+    def __init__(self, options: argparse.Namespace, shop: Shop, service: Payments, log: Path) -> None:
+        self.options, self.shop, self.service = options, shop, service
+        self.workers = Workers(shop, service, random.Random(options.seed), log)
+        self.submitter = Submitter(shop, service, options.rate)
+        self.submitter.start()
+        self._last_night: int | None = None
+
+    def close(self) -> None:
+        self.workers.kill_all()
+        self.submitter.stop()
+
+    def wait(self, condition: Callable[[], object], what: str, poll_s: float = 0.02) -> None:
+        """Replace ended workers until the condition holds. Raises Halted if that takes longer than ``--patience``."""
+        deadline = time.monotonic() + self.options.patience
+        while not condition():
+            if time.monotonic() > deadline:
+                raise Halted(f"waited {self.options.patience} s in vain until {what}")
+            self.workers.supervise()
+            time.sleep(poll_s)
+
+    def let_pass(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            self.workers.supervise()
+            time.sleep(0.02)
+
+    def await_new_order(self) -> None:
+        """Wait until an order that does not exist yet has been charged."""
+        order = self.submitter.newest + 2
+        self.wait(lambda: order in self.service.charges, "a new order is charged")
+
+    def await_night(self) -> None:
+        self.wait(self._nights, "the first night is billed")
+
+    # Faults.
+
+    def kill_workers(self) -> None:
+        for _ in range(self.options.kills):
+            self.wait(lambda: self.workers.strike(signal.SIGKILL), "a worker calls the service")
+            self.await_new_order()
+
+    def deploy(self) -> None:
+        """Replace the workers one after the other with a higher version."""
+        release = max(self.workers.releases) + 1
+        for place in range(WORKERS):
+            self._replace_worker(place, release)
+
+    def _replace_worker(self, place: int, release: int) -> None:
+        self.workers.deploy(place, release)
+        self.wait(lambda: not self.workers.current[place].ending, "a worker stops after SIGTERM")
+        self.await_new_order()
+
+    def interrupt_service(self) -> None:
+        enough = self.service.dropped + DROPPED_CALLS
+        self.service.down = True
+        self.wait(lambda: self.service.dropped >= enough, "the workers call the service")
+        self.let_pass(self.options.outage)
+        self.service.down = False
+
+    @contextmanager
+    def application_down(self) -> Iterator[None]:
+        """No worker or submitter survives the block, so none can tell tenure what the store had confirmed before it."""
+        self.submitter.stop()
+        self.workers.kill_all()
+        yield
+        self.submitter.start()
+
+    # The end.
+
+    def drain(self) -> None:
+        """Take no more orders, and wait until all work up to the current night is done or in doubt."""
+        self.submitter.taking_orders = False
+        self._last_night = night_at(time.time())
+        while missing := len(self._owed() - set(self.service.charges)):
+            self.wait(lambda: len(self._owed() - set(self.service.charges)) < missing, "the backlog shrinks", 0.1)
+        self.wait(lambda: self.submitter.idle, "all orders are submitted")
+        with tenure.connect(self.shop.connect) as coordinator:
+
+            def settled() -> bool:
+                with suppress(tenure.Unavailable):
+                    return not any(self._unexpected(coordinator))
+                return False
+
+            self.wait(settled, "all orders have finished and no problem is left", 0.2)
+
+    def _nights(self) -> list[int]:
+        return sorted(set(self.service.last_caller) - {ORDERS})
+
+    def _orders(self) -> range:
+        return range(1, self.submitter.newest + 1)
+
+    def _owed(self) -> set[int]:
+        """All orders, and all customers for each night since the first."""
+        billed = self._nights()
+        nights = range(billed[0], (self._last_night or night_at(time.time())) + 1) if billed else ()
+        return {*self._orders(), *(account for night in nights for account in accounts(night))}
+
+    def _unexpected(self, coordinator: tenure.Coordinator) -> tuple[list[Problem], list[RunState]]:
+        """The problems and the open orders, apart from receipts whose call was interrupted."""
+        jobs = coordinator.jobs
+        problems = [problem for problem in jobs.problems() if problem.id != "orders:in_doubt"]
+        return problems, [run for run in jobs.runs("orders") if not _is_interrupted_receipt(run)]
+
+    def judge(self) -> tuple[dict[str, int], list[str]]:
+        """Return the figures, and what is wrong."""
+        with tenure.connect(self.shop.connect) as coordinator:
+            problems, runs = self._unexpected(coordinator)
+            doubts = [run for run in coordinator.jobs.runs("orders") if _is_interrupted_receipt(run)]
+        charges, receipts = dict(self.service.charges), dict(self.service.receipts)
+        charged = count(self._owed(), charges, charges, ())
+        listed = {int(run.id.removeprefix("order-")) for run in doubts}
+        sent = count(() if self.shop.billing_only else self._orders(), receipts, receipts, listed)
+        harm = {
+            "charged twice": charged.twice,
+            "charges lost": charged.lost,
+            "receipts sent twice": sent.twice,
+            "receipts lost": sent.lost,
+            "orders left open": len(runs),
+            "problems": len(problems),
+        }
+        figures = {
+            "orders": len(self._orders()),
+            "nights": len(self._nights()),
+            "charged once": charged.once,
+            "repeats that a key stopped": self.service.repeats,
+            "receipts sent once": sent.once,
+            "receipts in doubt": sent.in_doubt,
+        }
+        wrong = [f"{name}: {number}" for name, number in harm.items() if number]
+        wrong += [f"{problem.id}: {problem.message}" for problem in problems] + [str(run) for run in runs[:5]]
+        return figures | harm, wrong
+
+
+def _is_interrupted_receipt(run: RunState) -> bool:
+    """A doubt without a node id stands for no call: tenure suspects that the store has lost writes, which is wrong here."""
+    return run.state == "in_doubt" and run.doubt is not None and run.doubt.step == "receipt" and bool(run.doubt.node_id)
