@@ -25,7 +25,7 @@ LEAP_DAY = "0 0 29 2 *"
 Declare = Callable[[tenure.Coordinator, str], Any]
 KINDS: dict[str, Declare] = {
     "schedules": lambda coordinator, name: tenure.scheduled(coordinator, name, cron=LEAP_DAY),
-    "scheduled jobs": lambda coordinator, name: tenure.job(coordinator, name, cron=LEAP_DAY),
+    "scheduled jobs": lambda coordinator, name: tenure.job(coordinator, name, cron=LEAP_DAY, accept_lost_writes=True),
 }
 
 

@@ -12,17 +12,16 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from bench.billing.service import Payments
-from bench.billing.shop import Shop
 from bench.billing.workers import WORKERS
 from bench.report import say
-from bench.unattended.application import CUSTOMERS, NIGHT_S
+from bench.unattended.application import NightlyShop
 from bench.unattended.stores import STORES, Fault
 from bench.unattended.trial import Halted, Trial
 
 DESCRIPTION = f"""\
 Checks that jobs get through crashes and maintenance without an operator.
 
-{WORKERS} worker processes bill {CUSTOMERS} customers every "night" (every {NIGHT_S} s), and execute a submitted run for each order.
+{WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run for each order.
 Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts both.
 Each round has worker kills, a rolling deployment, an outage of the service, and the faults of the store:
 
@@ -60,6 +59,8 @@ def parse() -> argparse.Namespace:
     add("--rounds", type=int, default=3, help="how often each fault occurs (default 3)")
     add("--kills", type=int, default=10, help="SIGKILLs of workers in each round (default 10)")
     add("--rate", type=float, default=30, help="the most orders per second (default 30)")
+    add("--night", type=int, default=5, metavar="S", help="the time from one nightly run to the next (default 5)")
+    add("--customers", type=int, default=25, help="how many are billed each night (default 25)")
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
@@ -69,8 +70,8 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if unknown := set(options.stores) - set(STORES):
         parser.error(f"unknown store {min(unknown)!r}: choose from {', '.join(STORES)}")
-    if min(options.rounds, options.rate, options.lease) <= 0:
-        parser.error("--rounds, --rate and --lease must be positive")
+    if min(options.rounds, options.rate, options.night, options.customers, options.lease) <= 0:
+        parser.error("--rounds, --rate, --night, --customers and --lease must be positive")
     return options
 
 
@@ -98,13 +99,15 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
     with ExitStack() as stack:
         servers = STORES[store](stack, options, directory)
         service = stack.enter_context(Payments(True, latency_s=0.01, unanswered=0.003, seed=options.seed).serving())
-        shop = Shop(
+        shop = NightlyShop(
             program="bench.unattended.application",
             connect=servers.url,
             port=service.server_address[1],
             keys=True,
             lease=options.lease,
             billing_only=servers.loses_writes,
+            night_s=options.night,
+            customers_per_night=options.customers,
         )
         trial = stack.enter_context(closing(Trial(options, shop, service, directory / "workers.log")))
         halts = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
@@ -9,34 +10,38 @@ import tenure
 from bench.billing.shop import Shop
 from tenure.jobs import Job, Run
 
-NIGHT_S = 2
-CUSTOMERS = 20
 # The service files the orders under tenant 0, and each night's charges under the number of that night.
 ORDERS = 0
 
 
-def night_at(timestamp: float) -> int:
-    return int(timestamp // NIGHT_S)
+@dataclass(frozen=True, kw_only=True)
+class NightlyShop(Shop):
+    """``night_s``: the seconds from one night to the next."""
+
+    night_s: int
+    customers_per_night: int
+
+    def night_at(self, timestamp: float) -> int:
+        return int(timestamp // self.night_s)
+
+    def accounts(self, night: int) -> range:
+        """The numbers under which the service counts one night's charges. They are far above the numbers of the orders."""
+        return range(night * self.customers_per_night, (night + 1) * self.customers_per_night)
 
 
-def accounts(night: int) -> range:
-    """The numbers under which the service counts one night's charges. They are far above the numbers of the orders."""
-    return range(night * CUSTOMERS, (night + 1) * CUSTOMERS)
-
-
-def declare(coordinator: tenure.Coordinator, shop: Shop) -> tuple[Job, Job]:
+def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job]:
     """Return the nightly job and the job for orders. Unless ``shop.billing_only`` is set, an order has a step without a key."""
     job = partial(tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5))
     key_ttl = timedelta(days=1)
 
     def night_of(run: Run) -> int:
         assert run.due is not None
-        return night_at(run.due.timestamp())
+        return shop.night_at(run.due.timestamp())
 
     def customers(run: Run, after: int | None) -> list[int]:
-        return [account for account in accounts(night_of(run)) if after is None or account > after]
+        return [account for account in shop.accounts(night_of(run)) if after is None or account > after]
 
-    @job("nightly", every=NIGHT_S, catch_up="all", each=customers)
+    @job("nightly", every=shop.night_s, catch_up="all", each=customers)
     def nightly(run: Run, account: int) -> None:
         run.step("charge", partial(shop.post, "charge", night_of(run), account), key_ttl=key_ttl)
 
@@ -50,6 +55,6 @@ def declare(coordinator: tenure.Coordinator, shop: Shop) -> tuple[Job, Job]:
     return nightly, orders
 
 
-def work(shop: Shop) -> None:
+def work(shop: NightlyShop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
     tenure.serve(coordinator, *declare(coordinator, shop))

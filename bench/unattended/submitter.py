@@ -7,8 +7,7 @@ from collections import deque
 
 import tenure
 from bench.billing.service import Payments
-from bench.billing.shop import Shop
-from bench.unattended.application import declare
+from bench.unattended.application import NightlyShop, declare
 
 # It waits while this many orders have not been charged, so that a slow machine builds up no endless backlog.
 BACKLOG = 50
@@ -21,7 +20,7 @@ class Submitter:
         newest: the number of the last order that it has begun to submit.
     """
 
-    def __init__(self, shop: Shop, service: Payments, rate: float) -> None:
+    def __init__(self, shop: NightlyShop, service: Payments, rate: float) -> None:
         self._shop, self._service, self._rate = shop, service, rate
         self.newest = 0
         self._unconfirmed: deque[int] = deque()

@@ -13,9 +13,8 @@ from pathlib import Path
 import tenure
 from bench.billing.books import count
 from bench.billing.service import Payments
-from bench.billing.shop import Shop
 from bench.billing.workers import WORKERS, Workers
-from bench.unattended.application import ORDERS, accounts, night_at
+from bench.unattended.application import ORDERS, NightlyShop
 from bench.unattended.submitter import Submitter
 from tenure.jobs import Problem, RunState
 
@@ -30,7 +29,7 @@ class Halted(Exception):
 class Trial:
     """It gives tenure no command: it only submits orders, and reads the state of the jobs at the end."""
 
-    def __init__(self, options: argparse.Namespace, shop: Shop, service: Payments, log: Path) -> None:
+    def __init__(self, options: argparse.Namespace, shop: NightlyShop, service: Payments, log: Path) -> None:
         self.options, self.shop, self.service = options, shop, service
         self.workers = Workers(shop, service, random.Random(options.seed), log)
         self.submitter = Submitter(shop, service, options.rate)
@@ -102,7 +101,7 @@ class Trial:
     def drain(self) -> None:
         """Take no more orders, and wait until all work up to the current night is done or in doubt."""
         self.submitter.taking_orders = False
-        self._last_night = night_at(time.time())
+        self._last_night = self.shop.night_at(time.time())
         while missing := len(self._owed() - set(self.service.charges)):
             self.wait(lambda: len(self._owed() - set(self.service.charges)) < missing, "the backlog shrinks", 0.1)
         self.wait(lambda: self.submitter.idle, "all orders are submitted")
@@ -124,8 +123,8 @@ class Trial:
     def _owed(self) -> set[int]:
         """All orders, and all customers for each night since the first."""
         billed = self._nights()
-        nights = range(billed[0], (self._last_night or night_at(time.time())) + 1) if billed else ()
-        return {*self._orders(), *(account for night in nights for account in accounts(night))}
+        nights = range(billed[0], (self._last_night or self.shop.night_at(time.time())) + 1) if billed else ()
+        return {*self._orders(), *(account for night in nights for account in self.shop.accounts(night))}
 
     def _unexpected(self, coordinator: tenure.Coordinator) -> tuple[list[Problem], list[RunState]]:
         """The problems and the open orders, apart from receipts whose call was interrupted."""
@@ -160,6 +159,8 @@ class Trial:
         }
         wrong = [f"{name}: {number}" for name, number in harm.items() if number]
         wrong += [f"{problem.id}: {problem.message}" for problem in problems] + [str(run) for run in runs[:5]]
+        if lost := sorted(self._owed() - set(charges)):
+            wrong.append(f"never charged: {lost[:10]}")
         return figures | harm, wrong
 
 
