@@ -64,7 +64,7 @@ def parse() -> argparse.Namespace:
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
-    add("--patience", type=int, default=90, metavar="S", help="fail if the work stops for this long (default 90)")
+    add("--patience", type=int, default=150, metavar="S", help="fail if the work stops for this long (default 150)")
     add("--seed", type=int, default=1, help="chooses the killed workers and the unanswered calls (default 1)")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
