@@ -24,7 +24,7 @@ from tenure.stores.rules.records import record_in
 from tenure.stores.rules.requests import Rule
 from tenure.stores.rules.sweep import Sweep
 from tenure.stores.runner import StoreLoop
-from tenure.stores.sender import Job
+from tenure.stores.sender import PendingRequest
 from tenure.stores.tasks import Task
 from tenure.stores.witness import free_names
 
@@ -61,7 +61,7 @@ class Timer:
 class Loop(StoreLoop):
     process: Process
 
-    def carry(self, jobs: list[Job]) -> None:
+    def carry(self, jobs: list[PendingRequest]) -> None:
         def finish(answers: list[Any]) -> None:
             if not timeout.cancelled:
                 timeout.cancel()

@@ -26,7 +26,7 @@ from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import EVERYBODY, refused
 from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, Scan, StoreRequest
-from tenure.stores.sender import Job, Sender
+from tenure.stores.sender import PendingRequest, Sender
 from tenure.stores.store import Read, Swap
 
 logger = logging.getLogger(__name__)
@@ -153,14 +153,14 @@ class StoreLoop(CallLoop):
         if subscription in self.subscribers and not self.stopped:
             self.subscribers[subscription](message)
 
-    def carry(self, jobs: list[Job]) -> None:
+    def carry(self, jobs: list[PendingRequest]) -> None:
         """Make one call to the store. The simulation replaces this."""
         try:
             self._threads.submit(lambda: self.post(self.finished, jobs, self._answers(jobs)))
         except RuntimeError as error:
             self.post(self.finished, jobs, [Unavailable(str(error))] * len(jobs))
 
-    def finished(self, jobs: list[Job], answers: list[Any]) -> None:
+    def finished(self, jobs: list[PendingRequest], answers: list[Any]) -> None:
         wakes = []
         outage: CoordinationError | None = None
         for job, answer in zip(jobs, answers, strict=True):
@@ -233,7 +233,7 @@ class StoreLoop(CallLoop):
             raise Unavailable(NO_ANSWER)
         return left_s
 
-    def _answers(self, jobs: list[Job]) -> list[Any]:
+    def _answers(self, jobs: list[PendingRequest]) -> list[Any]:
         until, requests = max([job.until for job in jobs]), [job.request for job in jobs]
         answers: list[Any]
         try:

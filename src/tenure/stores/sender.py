@@ -28,18 +28,18 @@ STALLED_CALLS: Final = 2
 TRIM_AFTER_S: Final = 1.0
 
 
-class Owner(Protocol):
+class RequestOwner(Protocol):
     """The task that a request belongs to. See ``Task`` for the attributes."""
 
     urgent: bool
     retrying: bool
     patience_s: float
 
-    def delivered(self, job: Job, answer: Any) -> None: ...
+    def delivered(self, job: PendingRequest, answer: Any) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
-class Job:
+class PendingRequest:
     """One request on its way to the store.
 
     Attributes:
@@ -48,7 +48,7 @@ class Job:
         dropped: its owner no longer wants it.
     """
 
-    owner: Owner
+    owner: RequestOwner
     request: StoreRequest
     until: float
     sent: bool = False
@@ -56,7 +56,7 @@ class Job:
     dropped: bool = False
 
 
-def _place_of_retry(queue: deque[Job]) -> int:
+def _place_of_retry(queue: deque[PendingRequest]) -> int:
     """Return where to insert the request of a task whose swap was refused.
 
     At the end of a long queue, the next swap would be out of date again before it is sent, so the task might never succeed. Retries
@@ -81,24 +81,24 @@ class Sender:
     """
 
     def __init__(
-        self, loop: CallLoop, carry: Callable[[list[Job]], object], trim: Callable[[], object], batches: bool
+        self, loop: CallLoop, carry: Callable[[list[PendingRequest]], object], trim: Callable[[], object], batches: bool
     ) -> None:
         self._loop = loop
         self._carry = carry
         self._trim = trim
         self._batches = batches
         self.limit = 1
-        self._urgent: deque[Job] = deque()
-        self._ordinary: deque[Job] = deque()
+        self._urgent: deque[PendingRequest] = deque()
+        self._ordinary: deque[PendingRequest] = deque()
         # The first job of each call in progress.
-        self._flights: set[Job] = set()
+        self._flights: set[PendingRequest] = set()
         self._busy_since = 0.0
         self._answered_at = self.round_trip_s = 0.0
         self._held = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
 
-    def add(self, *jobs: Job) -> None:
+    def add(self, *jobs: PendingRequest) -> None:
         if not (self._flights or self._held):
             self._busy_since = self._loop.clock()
         owner = jobs[0].owner
@@ -107,7 +107,7 @@ class Sender:
             queue.insert(_place_of_retry(queue) if owner.retrying else len(queue), job)
         self._pump()
 
-    def finished(self, jobs: list[Job], answers: list[Any]) -> None:
+    def finished(self, jobs: list[PendingRequest], answers: list[Any]) -> None:
         """Hand the answers to their owners. The requests that these make next go into one batch."""
         self._flights.remove(jobs[0])
         now = self._loop.clock()
@@ -138,7 +138,7 @@ class Sender:
                 else:
                     break
 
-    def _may_start(self, owner: Owner) -> bool:
+    def _may_start(self, owner: RequestOwner) -> bool:
         flights = self._flights
         if not flights:
             return True
@@ -162,7 +162,7 @@ class Sender:
         self._timer = None
         self._pump()
 
-    def _start(self, queue: deque[Job]) -> None:
+    def _start(self, queue: deque[PendingRequest]) -> None:
         jobs, now = self._take(queue), self._loop.clock()
         if self._flights:
             if self._parallel_at is None:
@@ -173,15 +173,15 @@ class Sender:
             job.sent, job.sent_at = True, now
         self._carry(jobs)
 
-    def _take(self, queue: deque[Job]) -> list[Job]:
+    def _take(self, queue: deque[PendingRequest]) -> list[PendingRequest]:
         """Take the first job, and as many of the next ones as may share its batch."""
         if not self._batches or len(queue) == 1 or not isinstance(queue[0].request, (Read, Swap)):
             first = queue.popleft()
             # A task with many requests takes turns with the others.
             queue.rotate(-sum(1 for _ in itertools.takewhile(lambda job: job.owner is first.owner, queue)))
             return [first]
-        jobs: list[Job] = []
-        later: list[Job] = []
+        jobs: list[PendingRequest] = []
+        later: list[PendingRequest] = []
         swapped: set[str] = set()
         size = 0
         while queue and len(jobs) + len(later) < BATCH_MAX_REQUESTS and size < BATCH_MAX_BYTES:

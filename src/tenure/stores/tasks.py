@@ -24,7 +24,7 @@ from tenure.stores.rules.requests import (
     Turn,
 )
 from tenure.stores.runner import NO_ANSWER, RETRY_MAX_S, StoreLoop
-from tenure.stores.sender import Job
+from tenure.stores.sender import PendingRequest
 from tenure.stores.store import Read, Swap
 
 logger = logging.getLogger(__name__)
@@ -100,7 +100,7 @@ class Task(Awaited, Generic[T]):
 
     _rule: Rule[T] | None = None
     _request: Request | None = None
-    _jobs: Sequence[Job] = ()
+    _jobs: Sequence[PendingRequest] = ()
     _timer: Timer | None = None
     _retry_s = RETRY_MIN_S
     _turn: Line | None = None
@@ -117,7 +117,7 @@ class Task(Awaited, Generic[T]):
         self._make = rule
         self._waits = waits
         self._began = loop.clock()
-        self._answers: dict[Job, Any] = {}
+        self._answers: dict[PendingRequest, Any] = {}
         self.timeout_s = timeout_s
         self.until = self._began + timeout_s
 
@@ -164,7 +164,7 @@ class Task(Awaited, Generic[T]):
         if isinstance(self._request, Pause) and self._rule is not None:
             self._resume(None)
 
-    def delivered(self, job: Job, answer: Any) -> None:
+    def delivered(self, job: PendingRequest, answer: Any) -> None:
         """The store has answered one of this task's requests, or has raised ``answer``."""
         if isinstance(answer, CoordinationError):
             job.sent = answer.applied == "unknown"
@@ -246,7 +246,7 @@ class Task(Awaited, Generic[T]):
         self._request, self._timer = request, loop.call_later(left_s + LATE_S, self._failed, None)
         if not isinstance(request, Admit):
             requests: Sequence[StoreRequest] = request.requests if isinstance(request, Together) else (request,)
-            self._jobs = [Job(self, each, now + left_s) for each in requests]
+            self._jobs = [PendingRequest(self, each, now + left_s) for each in requests]
             loop.sender.add(*self._jobs)
         return True
 
