@@ -404,8 +404,11 @@ class JobDispatcher:
             self._start_over()
             self._losses = losses
         waiting = [served for served in self._served if not served.registered and not served.stopping]
-        done = await asyncio.gather(*(self._guarded(self._register_one(each), each.job.name) for each in waiting))
-        if any(done):
+
+        async def guarded(served: Served) -> bool:
+            return await self._guarded(self._register_one(served), served.job.name)
+
+        if any(await asyncio.gather(*map(guarded, waiting))):
             self._soon("queue")
 
     async def _register_one(self, served: Served) -> None:
