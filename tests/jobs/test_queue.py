@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker import dispatcher
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
@@ -186,7 +188,9 @@ def test_idle_worker_takes_the_share_of_a_worker_whose_slots_are_full(target: st
 
 
 @pytest.mark.usefixtures("no_polls")
-def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(targets: Callable[[], str], name: str) -> None:
+def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(
+    targets: Callable[[], str], name: str
+) -> None:
     target, done = targets(), []
     with tenure.connect(target) as client:
         job = tenure.job(client, name, concurrency=1)(lambda run: done.append(int(run.id)))
@@ -199,3 +203,30 @@ def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(targ
         with job:
             eventually(lambda: len(done) == 301, 120, "the backlog is done")
     assert done == [-1, *range(300)]
+
+
+def test_worker_takes_back_its_own_claim_that_a_loss_of_writes_has_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker's lease is still valid, so no other worker would ever touch the run."""
+    monkeypatch.setattr(dispatcher, "POLL_S", 0.05)
+    monkeypatch.setattr(dispatcher, "MARK_AFTER_S", 0.0)
+    may_return, called = threading.Event(), []
+
+    def call(id: str) -> None:
+        called.append(id)
+        may_return.wait(20)
+
+    with tenure.local() as coordinator, one_step(coordinator, "job", call) as job:
+        job.submit("a")
+        records = coordinator.records
+
+        def is_marked() -> bool:
+            return any(entry.claimed_by for entry in without_loop(JobStorage(coordinator).open_entries("job")))
+
+        eventually(lambda: called and is_marked(), 20, "the run's entry names its worker")
+        before = [*records.list("job/run/"), *records.list("job/queue/")]
+        may_return.set()
+        eventually(lambda: not list(records.list("job/queue/")), 20, "the run is done")
+        for key, record in before:
+            records.put(key, record.value)
+        eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 20, "the run is done again")
+    assert called == ["a", "a"]

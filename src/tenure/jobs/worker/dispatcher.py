@@ -382,6 +382,7 @@ class JobDispatcher:
         self.storage.shared.changes += 1
         for served in self._served:
             served.registered = None if served.registered is None else False
+            served.finder.forget_owners()
         self._soon("roster")
         self._soon("queue")
 

@@ -54,7 +54,7 @@ class Finder:
     """One job's runs that this worker knows of. All times are by the server's clock.
 
     Args:
-        is_alive: see ``Worker.is_alive``.
+        is_held: whether this owner may still be executing the run.
         random: draws from 0 to 1. None: the runs of other workers are taken in order, too.
 
     Attributes:
@@ -62,10 +62,8 @@ class Finder:
         listed_at: when the last listing began.
     """
 
-    def __init__(
-        self, rank: Rank, is_alive: Callable[[Owner], bool | None], random: Callable[[], float] | None
-    ) -> None:
-        self._rank, self._is_alive, self._random = rank, is_alive, random
+    def __init__(self, rank: Rank, is_held: Callable[[Ready, Owner], bool], random: Callable[[], float] | None) -> None:
+        self._rank, self._is_held, self._random = rank, is_held, random
         self._own: dict[str, tuple[Ready, float]] = {}
         self._order: list[tuple[float, str]] = []
         self._others: list[Ready] = []
@@ -127,6 +125,10 @@ class Finder:
         """The workers or the operators' wishes have changed, so every run must be judged again."""
         self._ignored = {key: _Ignored(0.0, each.owner) for key, each in self._ignored.items() if each.owner}
 
+    def forget_owners(self) -> None:
+        """The store may have lost writes, so a run may no longer belong to the worker that had it."""
+        self._ignored.clear()
+
     # Listings.
 
     def begin_listing(self, now: float) -> Listing:
@@ -138,11 +140,10 @@ class Finder:
 
     def sift(self, listing: Listing, entries: Iterable[Entry]) -> None:
         for entry in entries:
-            ignored = self._ignored.get(entry.key)
+            run, ignored = Ready.of(entry.key, entry.run), self._ignored.get(entry.key)
             owners = (entry.claimed_by, ignored and ignored.owner)
-            if (ignored and listing.began < ignored.until) or any(each and self._is_alive(each) for each in owners):
+            if (ignored and listing.began < ignored.until) or any(each and self._is_held(run, each) for each in owners):
                 continue
-            run = Ready.of(entry.key, entry.run)
             if (rank := self._rank(run)) == 0:
                 listing.own.append(run)
             elif rank is not None:

@@ -13,7 +13,7 @@ from tenure.core.runtime.env import Timer
 from tenure.jobs.claim import Worker
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Outcome, work_on
-from tenure.jobs.records import Control
+from tenure.jobs.records import Control, Owner
 from tenure.jobs.storage import JobStorage, Ready
 from tenure.jobs.ticker import Tick, tick
 from tenure.jobs.times import ms_of
@@ -96,7 +96,7 @@ class Served:
     def attach(self, host: Host) -> None:
         self.host = host
         random = None if self.job.resources else host.storage.random
-        self.finder = Finder(self._rank, host.roster.is_alive, random)
+        self.finder = Finder(self._rank, self._is_held, random)
         self._waiting_since_ms = ms_of(host.storage.earliest())
 
     def _rank(self, run: Ready) -> int | None:
@@ -106,6 +106,13 @@ class Served:
         # Runs that exclude each other go to the same worker, which keeps them in order.
         spread_by = job.name if job.resources else run.entry
         return self.host.roster.rank(job.name, max(run.version, self._control.below), spread_by)
+
+    def _is_held(self, run: Ready, owner: Owner) -> bool:
+        """A loss of writes can bring back a claim that this worker has ended. Only this worker can tell, so it must take the run."""
+        worker = self.host.worker
+        if worker is not None and owner.name == worker.lease.name:
+            return (self.job.name, run.slot) in self.host.executing
+        return bool(self.host.roster.is_alive(owner))
 
     @property
     def stopping(self) -> bool:
