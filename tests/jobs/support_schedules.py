@@ -15,6 +15,7 @@ import tenure
 from tenure.jobs import Job
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
+from tests.support import eventually
 
 PERIOD = 20
 """Seconds between two scheduled times. It is short, because simulated time is not free while a lease is held."""
@@ -60,6 +61,17 @@ def periodic(coordinator: tenure.Coordinator, kind: str, function: Callable[[Any
     if kind == "schedule":
         return tenure.scheduled(coordinator, "job", **options)(function)
     return tenure.job(coordinator, "job", **options)(lambda run: function(run.due))
+
+
+def advance_until(fake: FakeCoordinator, condition: Callable[[], object], step_s: float = 0.01) -> None:
+    """Move the clock in small steps, so that a started job's threads can keep up with it."""
+
+    def holds() -> object:
+        if not (result := condition()):
+            fake.clock.advance(step_s)
+        return result
+
+    eventually(holds, PATIENCE_S)
 
 
 def outcomes(coordinator: tenure.Coordinator, name: str = "job") -> list[str]:

@@ -74,7 +74,13 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
     bad = {"a", "b"}
     with JobDriver(tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / (run.id not in bad))) as driver:
         driver.run("a")
-        message = lasting(tenure_fake, lambda s: (driver.advance(s), driver.run("b"), driver.run("c")), "job:failed")
+
+        def more_runs(seconds: float) -> None:
+            driver.advance(seconds)
+            driver.run("b")
+            driver.run("c")
+
+        message = lasting(tenure_fake, more_runs, "job:failed")
         assert message == "2 runs have failed, such as a: ZeroDivisionError: division by zero"
         for id in "ab":
             assert problem_ids(tenure_fake) == ["job:failed"]

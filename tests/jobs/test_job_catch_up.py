@@ -11,7 +11,7 @@ from tenure.jobs import Run
 from tenure.jobs.records import SKIPS_KEPT
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, pages
-from tests.jobs.support_schedules import KINDS, PATIENCE_S, PERIOD, Timeline, periodic
+from tests.jobs.support_schedules import KINDS, PATIENCE_S, PERIOD, Timeline, advance_until, periodic
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -90,8 +90,7 @@ def test_times_do_not_pile_up_while_another_job_holds_the_resource(tenure_fake: 
         assert (times.ran, tenure_fake.jobs.state("job").open) == ([], ())
         other.release()
         # The worker may be pausing between two attempts to acquire the resource.
-        tenure_fake.clock.advance(0)
-        eventually(lambda: times.ran or tenure_fake.clock.advance(0.01), PATIENCE_S)
+        advance_until(tenure_fake, lambda: times.ran)
     assert (times.ran, times.skipped()) == ([5], [(1, 4, "missed")])
 
 

@@ -27,6 +27,7 @@ from tests.jobs.support_schedules import (
     PATIENCE_S,
     PERIOD,
     Timeline,
+    advance_until,
     in_event_loop,
     outcomes,
     periodic,
@@ -124,7 +125,7 @@ def test_time_runs_when_the_previous_holder_of_the_name_is_gone(tenure_fake: Fak
         assert tenure_fake.acquire("job", lease_time=PERIOD + 2, auto_extend=False)
         tenure_fake.clock.advance(PERIOD + 1)
         assert times.ran == []
-        eventually(lambda: times.ran or tenure_fake.clock.advance(0.01), PATIENCE_S)
+        advance_until(tenure_fake, lambda: times.ran)
     assert times.ran == [1]
 
 
@@ -189,7 +190,7 @@ def test_time_during_an_outage_runs_after_it(
             tenure_fake.clock.advance(PERIOD + 1)
             eventually(lambda: "job.retry name=job" in caplog.text, PATIENCE_S)
             assert times.ran == []
-        eventually(lambda: outcomes(tenure_fake) == ["completed"] or tenure_fake.clock.advance(0.02), PATIENCE_S)
+        advance_until(tenure_fake, lambda: outcomes(tenure_fake) == ["completed"], 0.02)
     assert times.ran == [1]
 
 
@@ -202,4 +203,4 @@ def test_schedule_continues_when_a_foreign_record_is_deleted(
         eventually(lambda: "not written by a job" in caplog.text, PATIENCE_S)
         assert (problem_ids(tenure_fake), ran) == (["job:unreadable"], [])
         tenure_fake.records.delete("job/cursor/job")
-        eventually(lambda: ran or tenure_fake.clock.advance(0.1), PATIENCE_S)
+        advance_until(tenure_fake, lambda: ran, 0.1)

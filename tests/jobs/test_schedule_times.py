@@ -152,7 +152,7 @@ def test_pauses_include_both_ends_and_a_loss_covers_everything_before_its_end() 
 # Multiples of half a minute, and their neighbours, because the mistakes are at the ends of a range.
 SPANS = st.builds(lambda halves, off: max(0, halves * 30_000 + off), st.integers(0, 12), st.integers(-1, 1))
 PLANS = st.builds(
-    lambda times, jitter, catch_up: Plan(*times, jitter, catch_up),
+    lambda times, jitter, catch_up: Plan(times[0], times[1], jitter, catch_up),
     st.sampled_from([(60, None), (None, "0,1,2,5,11,12,20 * * * *")]),
     st.sampled_from([0, 90]),
     st.sampled_from(["latest", "all", "none"]),

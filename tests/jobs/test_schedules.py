@@ -67,7 +67,7 @@ pytestmark = pytest.mark.fast
 )
 def test_invalid_option_is_refused(tenure_fake: FakeCoordinator, options: dict[str, Any], message: str) -> None:
     with pytest.raises(UsageError, match=message):
-        tenure.scheduled(tenure_fake, **{"name": "job", **options})
+        tenure.scheduled(tenure_fake, options.pop("name", "job"), **options)
 
 
 @pytest.mark.shows("B6")
@@ -162,7 +162,7 @@ def test_error_fails_one_run_which_is_not_repeated(
     assert (times.ran, outcomes(tenure_fake)) == ([1, 2, 3], ["failed", "completed", "completed"])
     assert not tenure_fake.jobs.state("job").open
     (logged,) = [record for record in caplog.records if record.message.startswith("job.failed name=job")]
-    assert logged.exc_info is not None
+    assert logged.exc_info
     assert logged.exc_info[1] is error
 
 
