@@ -96,7 +96,7 @@ def test_run_whose_worker_is_killed_fails_until_the_next_one_succeeds(tenure_fak
 
 KILLED_IN_ITS_RUN = f"""
 import os, signal, sys, tenure
-with tenure.connect(sys.argv[1], node_id="victim") as coordinator:
+with tenure.connect(sys.argv[1]) as coordinator:
     schedule = tenure.scheduled(coordinator, "job", cron="{NEVER}", lease_time=1)
     with schedule(lambda due: os.kill(os.getpid(), signal.SIGKILL)):
         coordinator.jobs.run_now("job")
@@ -107,14 +107,15 @@ with tenure.connect(sys.argv[1], node_id="victim") as coordinator:
 @pytest.mark.long
 def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_failure(tmp_path: Path) -> None:
     url, ran = f"sqlite:///{tmp_path}/leases.db", list[datetime]()
-    assert subprocess.run([sys.executable, "-c", KILLED_IN_ITS_RUN, url], check=False).returncode == -signal.SIGKILL
+    with subprocess.Popen([sys.executable, "-c", KILLED_IN_ITS_RUN, url]) as victim:
+        assert victim.wait() == -signal.SIGKILL
     with tenure.connect(url) as coordinator:
         eventually(lambda: outcomes(coordinator) == ["unknown"], PATIENCE_S)
         assert problem_ids(coordinator) == ["job:no_worker"]
         with periodic(coordinator, "schedule", ran.append, cron=NEVER):
             eventually(lambda: problem_ids(coordinator) == ["job:failed"], PATIENCE_S)
             (run,) = coordinator.jobs.state("job").runs
-    assert (run.outcome, run.node_id, ran) == ("failed", "victim", [])
+    assert (run.outcome, run.node_id.rpartition(":")[2], ran) == ("failed", str(victim.pid), [])
 
 
 def test_time_runs_when_the_previous_holder_of_the_name_is_gone(tenure_fake: FakeCoordinator) -> None:
