@@ -11,7 +11,7 @@ import os
 import time
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 # Runs with a negative number take this long, so that their worker can be killed meanwhile.
 LONG_RUN_S: Final = 3600.0
@@ -39,7 +39,7 @@ class Setting:
     step: bool
     reports: Connection
 
-    def limit(self, option: str) -> dict[str, int]:
+    def limit(self, option: str) -> dict[str, Any]:
         return {} if self.concurrency is None else {option: self.concurrency}
 
     def started(self, number: int) -> float:
