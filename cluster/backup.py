@@ -7,11 +7,13 @@ everything before it.
 from __future__ import annotations
 
 import hashlib
+import logging
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tenure.cluster import restores
 from tenure.cluster._table import LeaseTable, join_large
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -19,6 +21,8 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import LEASE_MAX_MS
+
+logger = logging.getLogger(__name__)
 
 MAGIC: Final = b"TENUREB\n"
 VERSION: Final = 1
@@ -40,7 +44,7 @@ class Backup:
 
     Attributes:
         backup_id: 16 random bytes.
-        made_ms: the time by the wall clock of ``node_id``, in milliseconds since 1970, for people.
+        made_ms: the state has all writes from before this time, in milliseconds since 1970 by the wall clock of ``node_id``.
         node_id: the node whose state it is.
         index, term: the last log entry in the state, and the term in which the backup was made.
         members: the members of the raft group.
@@ -194,6 +198,12 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
     digest = hashlib.sha256(b"tenure group\n")
     digest.update(pack([backup.backup_id, list(names), longest_ms]))
     digest.update(hashlib.sha256(backup.state).digest())
+    opening = restores.opening(table, backup.made_ms / 1000, digest.digest()[ID_BYTES:])
+    table.apply(batch_of(opening, table.epoch, 0))
+    if not restores.read(table).open:
+        logger.warning(
+            "backup.restore_not_recorded hint=the records are full, so jobs cannot tell that writes may be lost"
+        )
     # The engine's own first entry has index 1 and term 0, and is never compared. The state must come after it.
     index, term = max(backup.index, 2), max(backup.term, 1)
     return NewGroupState(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tenure.cluster import restores
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState
 from tenure.cluster.platform.ports import Disk, Env
@@ -73,9 +74,9 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
             else:
                 _apply(table, command, directory)
             last, last_term = index, term
-    backup = Backup(
-        env.entropy(ID_BYTES), int(env.wall() * 1000), node_id, last, remains.state.term, members, table.snapshot()
-    )
+    # The node may have been stopped or cut off long before this recovery.
+    made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
+    backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, remains.state.term, members, table.snapshot())
     return Survivor(backup, last_term, covered)
 
 

@@ -12,6 +12,7 @@ from tenure.cluster.client.election.candidacy import KeepCandidateRequest, regis
 from tenure.cluster.client.election.candidates import encoded, read_look
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
+from tenure.cluster.client.group_facts import GroupFacts
 from tenure.cluster.client.handover import ExportedLease, ExportRequest, ResumeRequest
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
@@ -30,7 +31,7 @@ from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import TIMEOUT_S, Backend, Grants, Page, Steps, Write
+from tenure.core.backend import TIMEOUT_S, Backend, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import LossReason
@@ -129,7 +130,8 @@ class RaftBackend(Backend):
         self.sessions = Sessions(dispatcher, held)
         self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
-        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations)
+        self._facts = GroupFacts(dispatcher)
+        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations, self._facts)
         super().__init__(
             dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
         )
@@ -204,6 +206,18 @@ class RaftBackend(Backend):
             return listing.take_new(page.read(reply)), None if listing.done else listing
 
         return self.request(Operation(page.about, page.frame, read), timeout_s)
+
+    # For the job engine.
+
+    def server_wall(self) -> float | None:
+        # A local node has the clock of this process.
+        return None if self.promises.store == "local" else self._facts.wall()
+
+    def known_losses(self) -> tuple[Loss, ...] | None:
+        return () if self.promises.store == "local" else self._facts.losses
+
+    def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
+        return self._facts.fetch(timeout_s)
 
     def records_used(self, timeout_s: float) -> Call[float]:
         return self.request(operations.RECORDS_USED, timeout_s)

@@ -29,7 +29,8 @@ class Backups:
 
     Args:
         freeze: copies the state. The copy gives its bytes when it is called, on any thread.
-        describe: the log's status: node id, applied index, term, members, and whether the state is ``abreast`` of the log.
+        describe: the log's status: node id, applied index, term, members, ``has_quorum``, and whether the state is
+            ``abreast`` of the log. It also has ``last_write_ms``, as ``restores.last_write_ms`` estimates it.
     """
 
     def __init__(
@@ -92,6 +93,9 @@ class Backups:
             )
 
         made_ms = int(self._env.wall() * 1000)
+        if not status["has_quorum"]:
+            # The others may have continued without this node.
+            made_ms = min(made_ms, status["last_write_ms"])
         self._env.on_work_thread(work, lambda error: self._made(made, error))
 
     def _made(self, made: list[bytes], error: BaseException | None) -> None:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from tenure.cluster import restores
 from tenure.cluster._wire import FastBatches, ServerFields
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
@@ -13,6 +14,7 @@ from tenure.cluster.platform.ports import Connection, Content, Env, Hello, Repli
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
@@ -67,7 +69,9 @@ class Server(ServerFields, ServerContext):
         self.waits = WaitHandler(self)
         self.watches = WatchHandler(self.env, self.events, self.reply)
         self.record_watches = WatchHandler(self.env, self.record_changes, self.reply)
-        self.backups = Backups(self.env, self.freeze, log.status)
+        self.backups = Backups(
+            self.env, self.freeze, lambda: {**log.status(), "last_write_ms": restores.last_write_ms(self.table)}
+        )
         self.requests = RequestHandler(self, self.waits, self.watches, self.record_watches, self.backups)
         self.connections.on_frame = self.requests.on_frame
         self.connections.on_gone = self._connection_gone
@@ -152,6 +156,9 @@ class Server(ServerFields, ServerContext):
 
     def _propose_epoch(self, term: int) -> None:
         if self._opening == term and self.log.term == term:
+            if not self.table.cluster_id:
+                # The wait for the other members is not cluster time, so that ``restores.last_write_ms`` can count from the formation.
+                self.cluster_clock.applied(self.table.time_ms)
             self.log.propose(batch_of(_EPOCH, term, self._base_wall_ms()))
 
     def _base_wall_ms(self) -> int:
@@ -169,6 +176,9 @@ class Server(ServerFields, ServerContext):
         self.cluster_clock.begin()
         if init:
             self.batcher.submit(init, self._initialised)
+        if (restored := restores.read(self.table)).open:
+            closing = restores.closing(restored, self._peers_wall_s(), self.env.entropy(ID_BYTES))
+            self.batcher.submit(closing, lambda reply: None)
         self._level_raiser.check()
         self.batcher.open(epoch)
         logger.info(
@@ -314,6 +324,10 @@ class Server(ServerFields, ServerContext):
             "sessions": self.table.session_count,
             "records": self.table.record_count,
             "record_bytes": self.table.record_bytes,
+            "restores": [
+                [int(loss.since * 1000), int(loss.until * 1000), loss.first_version]
+                for loss in restores.read(self.table).losses
+            ],
             "waiters": self.waits.queues.count,
             "watchers": len(self.watches) + len(self.record_watches),
             "clients": len(self.connections),

@@ -26,6 +26,7 @@ from tenure.core.runtime.io_thread import IoThread
 from tests.support import eventually
 
 SAID = {
+    "has_quorum": True,
     "node_id": "n1",
     "applied_index": 7,
     "abreast": True,

@@ -21,6 +21,7 @@ from tenure.stores.store import Read, Swap
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import held, lose_next_answer
 from tests.stores.support_memory import url as url
+from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 
 
@@ -189,3 +190,25 @@ def test_process_without_a_listener_hears_itself_until_it_unsubscribes(url: str)
         write(coordinator, b"", message="second")
         eventually(lambda: others.qsize() == 2, 10.0, "the remaining subscriber has both messages")
         assert messages.empty()
+
+
+@pytest.mark.parametrize("kind", [Redis, pytest.param(Postgres, marks=pytest.mark.long)])
+def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: type[Redis | Postgres]) -> None:
+    with (
+        kind().running() as server,
+        tenure.connect(server.url, wait=False) as listener,
+        tenure.connect(server.url) as writer,
+    ):
+        messages, _ = subscribe(listener)
+        assert messages.get(timeout=30) == ""
+        assert listener._backend.hears_others()
+        write(writer, b"", 0, message="ready:job/1")
+        write(writer, None, message="cancelled", purge=True)
+        assert [messages.get(timeout=30) for _ in range(2)] == ["ready:job/1", "cancelled"]
+        assert list(listener.records.list()) == []
+        server.stop()
+        assert messages.get(timeout=30) == ""
+        assert not listener._backend.hears_others()
+        server.start()
+        assert messages.get(timeout=30) == ""
+        assert listener._backend.hears_others()

@@ -41,6 +41,7 @@ from tenure.core.values import (
 TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
+LOSSES_KEPT: Final = 16
 # Reasons for which a release is still worth waiting for: it frees the name early.
 _WORTH_RELEASING: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
@@ -91,6 +92,14 @@ class Loss(NamedTuple):
     until: float
     first_version: int
     copy: bool = False
+
+
+def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
+    """Append a loss. If there are too many, the two oldest become one that covers both."""
+    if len(losses) < LOSSES_KEPT:
+        return (*losses, new)
+    since, until, first_version, copy = zip(*losses[:2], strict=True)
+    return (Loss(min(since), max(until), max(first_version), any(copy)), *losses[2:], new)
 
 
 class Feed(Protocol[T_co]):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Backend, Election, Feed, Grants, Page, Steps, Write
+from tenure.core.backend import Backend, Election, Feed, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState
@@ -80,7 +80,7 @@ class StoreBackend(Backend):
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
         self.lists_in_order = loop.store.scans_in_order
-        self.grace = Grace(self.documents, target.grace_s)
+        self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
         self._registrations = Registrations(self._holding)
@@ -163,6 +163,12 @@ class StoreBackend(Backend):
 
     def server_wall(self) -> float | None:
         return None if self.documents.reading_age() == float("inf") else self.documents.store_time()
+
+    def known_losses(self) -> tuple[Loss, ...] | None:
+        return () if self.documents.epoch == "" else self.grace.known_losses()
+
+    def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
+        return self.task("losses", lambda _: self.grace.losses(), timeout_s)
 
     def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
         loop, subscription = self.loop, object()

@@ -41,6 +41,7 @@ class Monitor:
             self._refresh_at = float("inf")
         else:
             self._loop.promised(promises)
+            yield from self._holding.rules.grace.record_durability()
 
     def _epoch_changed(self) -> None:
         def ended(error: BaseException | None) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from tenure.core.errors import UsageError
 from tenure.core.promises import Promises
@@ -18,6 +18,9 @@ MAX_CONNECTIONS: Final = 5
 BATCH_MAX_REQUESTS: Final = 64
 FIRST_EPOCH: Final = "first:"
 """An epoch that starts with this text says that the store has forgotten nothing since it was created. No grace period is needed."""
+
+Durability = Literal["none", "flushed", "replicated"]
+"""What a confirmed write survives: nothing for certain, a crash, or also the promotion of a standby."""
 
 
 class Seen(NamedTuple):
@@ -88,6 +91,8 @@ class EpochInfo(NamedTuple):
             write of the previous epoch.
         last_write: the time of the namespace's newest write from before the event that still exists, or None if that is unknown.
             It may be too early, but it must never be too late.
+        examined_to: if ``last_write`` considers only the first keys, the last of them. Where trust is possible, as ``Store.durability``
+            describes, ``last_write`` must not be before the ``Seen.now`` of a swap whose document it has considered.
         database: identifies the data. It changes when the data is emptied or copied logically, as by restoring a dump. Empty: unknown.
         timeline: changes when a standby is promoted or a backup is recovered, but not at a restart. Empty: unknown.
     """
@@ -97,6 +102,7 @@ class EpochInfo(NamedTuple):
     last_write: float | None = None
     database: str = ""
     timeline: str = ""
+    examined_to: str | None = None
 
 
 class Store(ABC):
@@ -121,6 +127,8 @@ class Store(ABC):
         between_processes: False if the documents live inside one process.
         batches: the store implements ``many``.
         fences_transactions: the store honours ``Document.fences`` and implements ``end_transactions``.
+        durability: set it in ``open`` and ``refresh``. With anything but ``"none"``, tenure may trust that a new epoch has lost nothing,
+            provided that ``describe_epoch`` reports ``last_write``, ``database`` and ``timeline``.
         max_connections: the user's limit, which tenure sets before ``open``. tenure never has more calls in progress than this,
             ``listen`` included. Pass it on if your client library has a pool of its own.
     """
@@ -132,6 +140,7 @@ class Store(ABC):
     between_processes: bool = True
     batches: bool = False
     fences_transactions: bool = False
+    durability: Durability = "none"
     max_connections: int = MAX_CONNECTIONS
 
     def __init__(self, url: str, namespace: str) -> None:

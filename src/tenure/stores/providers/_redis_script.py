@@ -4,14 +4,15 @@ A namespace is one sorted set in which every score is 0, so its members are orde
 member ``KEY ID+VALUE``. A space sorts before every character of a key, so both one key and all keys with a prefix are
 ranges. Because there is only one Redis key, eviction and resharding take the whole namespace or nothing.
 
-The member ``#epoch`` records the epoch, when it began, and the server on which it was last used.
+The member ``#epoch`` records the epoch, when it began, the server on which it was last used, the second of
+the last write, and that second as it was when the epoch began.
 
 ``ARGV[1]`` is ``*`` without Sentinel. Otherwise it is Sentinel's configuration epoch, which rises with each failover,
 followed by the topology that the client has confirmed. ``ARGV[2]`` is the operation:
 
 - ``many``: each further argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE ID+VALUE``.
 - ``scan``: the further arguments are the two bounds and the size of the page.
-- ``describe``: returns when the epoch began.
+- ``describe``: returns when the epoch began, and the second of the last write that survived, or 0.
 - ``settings``: returns the parts of ``INFO`` from which the warnings are derived.
 
 The reply is one string, which is the cheapest reply for a client to parse. Its parts are separated by NUL bytes, and
@@ -57,10 +58,10 @@ end
 
 local time = redis.call('TIME')
 local mark = get('#epoch')
-local epoch, began, last_replid, last_run, last_received, last_failovers =
-    string.match(mark or '', ' (%S+) (%S+) (%S+) (%S+) (%S+) (%S+)')
+local epoch, began, last_replid, last_run, last_received, last_failovers, survived, written =
+    string.match(mark or '', ' (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+)')
 -- Sentinel can fail back to a primary before it has demoted it, which leaves no trace on that server.
-local failed_over = mark and failovers > tonumber(last_failovers)
+local failed_over = epoch and failovers > tonumber(last_failovers)
 
 -- The replication id changes at every restart and promotion. It also changes when the replication backlog is created
 -- or freed, which loses nothing. Only a promotion sets master_replid2, but freeing the backlog clears it again, so the
@@ -76,14 +77,18 @@ if replid ~= last_replid or failed_over then
         -- The uptime is a difference of whole seconds, so this is the latest moment at which the server can have started.
         local started = time[1] - (string.match(server, 'uptime_in_seconds:(%d+)') or 0) + 1
         -- A server that got the data by replication or resharding was running before the previous epoch ended.
-        local restarted = mark and not promoted and received == '0' and started > tonumber(began)
+        local restarted = epoch and not promoted and received == '0' and started > tonumber(began)
             and string.find(server, '_mode:standalone', 1, true)
         epoch = string.sub(redis.sha1hex(replid .. time[1] .. ' ' .. time[2]), 1, 16)
         began = string.format('%.6f', restarted and math.min(started, now) or now)
+        written = written or '0'
+        survived = written
     end
-    local fields = {'#epoch', epoch, began, replid, run, received, intact and last_failovers or failovers}
-    local refused = replace(mark, table.concat(fields, ' '))
+    local fields = {'#epoch', epoch, began, replid, run, received, intact and last_failovers or failovers, survived, written}
+    local new_mark = table.concat(fields, ' ')
+    local refused = replace(mark, new_mark)
     if refused and not intact then return refused end
+    if not refused then mark = new_mark end
 end
 
 local reply = {epoch .. ' ' .. time[1] .. ' ' .. time[2]}
@@ -96,6 +101,10 @@ if operation == 'many' then
         if version == (old and string.sub(old, #key + 2, #key + 17) or '') then
             local refused = replace(old, stored <= #request and key .. ' ' .. string.sub(request, stored))
             if not refused and wake ~= '' then redis.pcall('PUBLISH', set, key .. ' ' .. wake) end
+            if not refused and written ~= time[1] then
+                written = time[1]
+                replace(mark, string.match(mark, '^.* ') .. written)
+            end
             reply[index - 1] = refused and '!' .. refused.err or '+'
         else
             reply[index - 1] = '=' .. (old and string.sub(old, #key + 2) or '')
@@ -106,7 +115,7 @@ elseif operation == 'scan' then
         reply[index + 1] = member
     end
 elseif operation == 'describe' then
-    reply[2] = began
+    reply[2], reply[3] = began, survived
 elseif operation == 'settings' then
     reply[2] = replication .. redis.call('INFO', 'memory') .. redis.call('INFO', 'persistence')
         .. redis.call('INFO', 'cluster')

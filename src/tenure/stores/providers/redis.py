@@ -103,8 +103,8 @@ class RedisStore(Store):
         return _promises(info.decode())
 
     def describe_epoch(self, timeout: float) -> EpochInfo:
-        epoch, _, (began,) = self._script(timeout, b"describe")
-        return EpochInfo(epoch, float(began))
+        epoch, _, (began, survived) = self._script(timeout, b"describe")
+        return EpochInfo(epoch, float(began), float(survived) or None)
 
     def setup(self) -> str:
         return f"ACL SETUSER your_user ~{self._key.decode()} &{self._key.decode()} {_COMMANDS}"

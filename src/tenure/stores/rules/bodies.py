@@ -18,12 +18,15 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
+from tenure.core.backend import Loss
 from tenure.core.errors import ProtocolError
 from tenure.core.values import EventKind
+from tenure.stores.store import Durability
 
 FORMAT: Final = 2
 
 Cause = Literal["restart", "failover", "copy", "unknown"]
+Trust = Literal["trusted", "unproven", "lost"]
 
 
 class Stamp(NamedTuple):
@@ -139,6 +142,23 @@ class Event(NamedTuple):
         return cls(int(number), cast(EventKind, kind), float(at), int(slot), int(token), reason, worker_version, node)
 
 
+class Incident(NamedTuple):
+    """An event that started an epoch, until it is decided whether it counts as a loss. See ``losses.py``.
+
+    Attributes:
+        previous: the epoch that the root had before, or empty if there was no root.
+        loss: what may have been lost.
+        trust: a survivor can turn ``"unproven"`` into ``"trusted"``, and either of them into ``"lost"``.
+        examined_to: see ``EpochInfo``.
+    """
+
+    epoch: str
+    previous: str
+    loss: Loss
+    trust: Trust
+    examined_to: str | None = None
+
+
 @dataclass(slots=True)
 class Body:
     """What every document has.
@@ -219,6 +239,10 @@ class RootBody(Body):
         began: when that happened. Numbers from this time on belong to this epoch.
         suspect_since: writes between this time and ``began`` may be lost. 0 if the store cannot tell.
         database, timeline: see ``EpochInfo``.
+        created: when the namespace was first used.
+        durability: what the store last promised in this epoch.
+        incidents: the events whose grace period has not ended yet.
+        losses: the earlier events that were not trusted.
     """
 
     epoch: str = ""
@@ -229,6 +253,10 @@ class RootBody(Body):
     suspect_since: float = 0.0
     database: str = ""
     timeline: str = ""
+    created: float = 0.0
+    durability: Durability = "none"
+    incidents: tuple[Incident, ...] = ()
+    losses: tuple[Loss, ...] = ()
 
 
 @dataclass(slots=True)

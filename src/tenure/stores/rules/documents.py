@@ -13,6 +13,7 @@ from tenure.core.errors import Unavailable
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
+from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
 from tenure.stores.rules.requests import Passenger, Pause, Rule, Scan, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
@@ -149,6 +150,8 @@ class Documents:
     Attributes:
         epoch: of the last answer, or None before the first one.
         on_epoch: called when an answer shows a different epoch than the one before it.
+        epoch_changes: how often that has happened.
+        write_log: this process's last durable writes.
         records: the records that this process has seen recently.
     """
 
@@ -160,6 +163,8 @@ class Documents:
         self._trust_clocks = trust_clocks
         self.epoch: str | None = None
         self.on_epoch: Callable[[], object] = lambda: None
+        self.epoch_changes = 0
+        self.write_log = WriteLog()
         self.records = RecordCache(enabled=not reuses_versions)
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
@@ -226,17 +231,24 @@ class Documents:
 
     # Requests.
 
+    def _sending(self) -> float:
+        now = self.clock()
+        self.write_log.sending(now)
+        return now
+
     def _note(self, seen: Seen, sent: float) -> None:
         if seen.now is not None and sent >= self._read_at:
             # A reading is as old as its request: the process may have been paused since, and a token from it would be too low.
             self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
             self._read_at = sent
+        self.write_log.answered(sent, self.epoch, seen.epoch)
         if seen.epoch != self.epoch:
+            self.epoch_changes += 1
             self.epoch = seen.epoch
             self.on_epoch()
 
     def read(self, key: str) -> Rule[Seen]:
-        sent = self.clock()
+        sent = self._sending()
         seen: Seen = yield Read(key)
         self._note(seen, sent)
         return seen
@@ -245,21 +257,26 @@ class Documents:
         return decode(kind, key, (yield from self.read(key)).value)
 
     def swap(self, request: Swap) -> Rule[tuple[bool, Seen]]:
-        sent = self.clock()
+        sent = self._sending()
         answer: tuple[bool, Seen] = yield request
         self._note(answer[1], sent)
+        if answer[0]:
+            self.write_log.swapped(request, answer[1], self.clock())
         return answer
 
     def read_all(self, keys: Sequence[str]) -> Rule[list[Seen]]:
-        sent = self.clock()
+        sent = self._sending()
         answers: list[Seen] = yield Together(tuple(map(Read, keys)))
         self._note(answers[-1], sent)
         return answers
 
     def swap_all(self, requests: Sequence[Swap]) -> Rule[list[tuple[bool, Seen]]]:
-        sent = self.clock()
+        sent = self._sending()
         answers: list[tuple[bool, Seen]] = yield Together(tuple(requests))
-        self._note(answers[-1][1], sent)
+        for request, (swapped, seen) in zip(requests, answers, strict=True):
+            self._note(seen, sent)
+            if swapped:
+                self.write_log.swapped(request, seen, self.clock())
         return answers
 
     def write(self, key: str, draft: Draft[B], grow_to: int = DOCUMENT_MAX_BYTES) -> Swap:
@@ -283,7 +300,10 @@ class Documents:
     def scan(self, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Seen], object | None]]:
         if self.reading_age() > READING_S:
             yield from self.read(ROOT)
+        sent = self.clock()
         page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
+        if (first := next(iter(page[0].values()), None)) is not None and first.epoch:
+            self._note(first, sent)
         return page
 
     def change(

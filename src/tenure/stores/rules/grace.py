@@ -1,18 +1,27 @@
 """Epochs and the grace period.
 
 After an event in which the store may have lost writes, nothing is granted until every holder that it may have lost has written itself
-back or stopped. The document ``root`` records the event: see ``RootBody``.
+back or stopped. The document ``root`` records the event: see ``RootBody``. The same period gives surviving processes
+the time to report missing writes: see ``losses.py``.
 """
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
+from typing import Literal
 
+from tenure.core.backend import Loss
 from tenure.core.errors import UsageError
+from tenure.stores.rules import losses
 from tenure.stores.rules.bodies import Cause, RootBody
-from tenure.stores.rules.documents import NUMBERS_PER_S, ROOT, Changed, Documents, Draft
+from tenure.stores.rules.documents import NUMBERS_PER_S, ROOT, Changed, Documents, Draft, refused
+from tenure.stores.rules.evidence import Evidence
 from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
-from tenure.stores.store import FIRST_EPOCH, EpochInfo
+from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
+
+_Needs = Literal["description"] | Evidence | None
+"""What must be read before an edit of the root can finish: the description of the epoch, or the keys of some evidence."""
 
 
 def _cause(before: RootBody, info: EpochInfo) -> Cause:
@@ -26,16 +35,25 @@ def _cause(before: RootBody, info: EpochInfo) -> Cause:
 class Grace:
     """One process's view of the grace period.
 
+    Args:
+        durability: returns the current ``Store.durability``.
+
     Attributes:
         root: the root as this process last found it.
         cleared: the last epoch whose grace period is over.
     """
 
-    def __init__(self, documents: Documents, grace_s: float) -> None:
+    def __init__(
+        self, documents: Documents, grace_s: float, durability: Callable[[], Durability] = lambda: "none"
+    ) -> None:
         self._documents = documents
         self.grace_s = grace_s
         self.root = RootBody()
         self.cleared: str | None = None
+        self._durability = durability
+        self._recorded_durability: Durability | None = None
+        # The losses up to the epoch ``cleared``, and the value of ``Documents.epoch_changes`` for which they are complete.
+        self._known: tuple[int, tuple[Loss, ...]] = (-1, ())
 
     def trust_s(self, epoch: str) -> float:
         """For how long a holder may trust a confirmed write, which the store may lose the next moment."""
@@ -61,24 +79,65 @@ class Grace:
                 self.root = done.body
                 if (left_s := documents.left(done.body.period)) > 0:
                     return left_s
-                self.cleared = done.epoch
+                if not done.body.incidents:
+                    self._clear(done.body)
         return 0.0
+
+    def _clear(self, root: RootBody) -> None:
+        documents = self._documents
+        current = documents.epoch == root.epoch
+        self.cleared, self._known = root.epoch, (documents.epoch_changes if current else -1, root.losses)
+        if current:
+            documents.write_log.evidence.clear()
+
+    def known_losses(self) -> tuple[Loss, ...] | None:
+        """See ``Backend.known_losses``."""
+        # The epochs are counted instead of compared, because a late answer from the old epoch can follow one from the new epoch.
+        epoch_changes, known = self._known
+        return known if epoch_changes == self._documents.epoch_changes else None
+
+    def losses(self) -> Rule[tuple[Loss, ...]]:
+        """See ``Backend.losses``."""
+        yield from self._documents.read(ROOT)
+        if left_s := (yield from self.left()):
+            raise refused(
+                f"the store is new or may have lost writes, and its grace period lasts another {left_s:.1f} s",
+                "retry after the grace period",
+            )
+        self._known = (self._documents.epoch_changes, self._known[1])
+        return self._known[1]
 
     def skip(self) -> Rule[None]:
         """Take an operator's word that nobody holds a lease: set ``grace``, and end the period of a store that looks new."""
         if (yield from self._documents.read(ROOT)).epoch:
             yield from self._record_epoch(skip=True)
 
-    def _record_epoch(self, skip: bool) -> Rule[Changed[RootBody, bool]]:
-        info = EpochInfo("")
-        while True:
-            done = yield from self._documents.change(RootBody, ROOT, functools.partial(self._edit, info, skip))
-            if done.value:
-                return done
-            info = (yield DescribeEpoch()) or EpochInfo(done.epoch)
+    def record_durability(self) -> Rule[None]:
+        """Keep ``RootBody.durability`` up to date. Call this after the store's promises were refreshed."""
+        if self.root.timeline and self._must_record(self._durability()):
+            # The new settings may be those of a new epoch, which this read reveals.
+            yield from self._documents.read(ROOT)
+            yield from self._record_epoch(skip=False)
 
-    def _edit(self, info: EpochInfo, skip: bool, draft: Draft[RootBody]) -> bool:
-        """Returns False, and changes nothing, if the epoch is new and ``info`` does not describe it."""
+    def _must_record(self, durability: Durability) -> bool:
+        """Settings can differ between roles, so a process without durability keeps correcting what the others have recorded."""
+        return durability != self._recorded_durability or durability == "none"
+
+    def _record_epoch(self, skip: bool) -> Rule[Changed[RootBody, _Needs]]:
+        documents, info = self._documents, EpochInfo("")
+        while True:
+            durability = self._durability()
+            done = yield from documents.change(RootBody, ROOT, functools.partial(self._edit, info, skip, durability))
+            if done.value is None:
+                self._recorded_durability = durability
+                return done
+            if isinstance(evidence := done.value, Evidence):
+                keys = [each.key for each in evidence.writes]
+                evidence.found = dict(zip(keys, (yield from documents.read_all(keys)), strict=True))
+            else:
+                info = (yield DescribeEpoch()) or EpochInfo(done.epoch)
+
+    def _edit(self, info: EpochInfo, skip: bool, durability: Durability, draft: Draft[RootBody]) -> _Needs:
         root, documents = draft.body, self._documents
         if root.grace not in (None, self.grace_s) and not skip:
             raise UsageError(
@@ -87,19 +146,30 @@ class Grace:
             )
         if root.epoch != draft.seen.epoch:
             if info.epoch != draft.seen.epoch:
-                return False
-            self._begin_epoch(root, info)
+                return "description"
+            self._begin_epoch(root, info, durability)
         root.grace = self.grace_s
+        # A cached root may be from the previous epoch, whose durability must stay as it was before the event.
+        if draft.seen.epoch == documents.epoch and self._must_record(durability):
+            root.durability = durability
+        losses.report_emptied(root, self.root.created)
+        for evidence in documents.write_log.evidence:
+            if not losses.testify(root, evidence):
+                return evidence
         if root.period and root.period.seconds and (documents.left(root.period) <= 0 or (skip and not root.cause)):
             # Later processes then need neither to watch the period again nor to have a correct clock.
             root.period = documents.stamp(0.0)
-        return True
+        if root.period and not root.period.seconds:
+            losses.decide(root)
+        return None
 
-    def _begin_epoch(self, root: RootBody, info: EpochInfo) -> None:
+    def _begin_epoch(self, root: RootBody, info: EpochInfo, durability: Durability) -> None:
         first, now = info.epoch.startswith(FIRST_EPOCH), self._documents.store_time()
         root.cause = _cause(root, info) if root.epoch else None
+        losses.open_incident(root, info, now, durability)
         root.began = 0.0 if first else now if info.began is None else min(now, info.began)
         root.suspect_since = min(root.began, info.last_write or 0.0)
         # The period starts now even if the event was long ago, because only the store's clock says when that was.
         root.period = self._documents.stamp(0.0 if first else self.grace_s)
         root.epoch, root.database, root.timeline = info.epoch, info.database, info.timeline
+        root.created, root.durability = root.created or now, durability

@@ -32,7 +32,7 @@ _ROW_WAIT_IN_BATCH: Final = "50ms"
 _ROW_WAIT_ALONE: Final = "1s"
 
 _BATCH: Final = f"CALL {schema.BATCH_PROCEDURE}($1, $2, $3, $4, NULL)"
-_SCAN: Final = f"""SELECT key, value, version FROM tenure_documents
+_SCAN: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}) FROM tenure_documents
     WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT {PAGE}"""
 # A commit waits for the standby only if its transaction has written to a logged table.
 _REPLICATE: Final = """SET LOCAL client_min_messages = warning;
@@ -117,7 +117,8 @@ class PostgresStore(Store):
     def refresh(self, timeout: float) -> Promises:
         (row,) = self._run(settings.QUERY, time.monotonic() + timeout)
         levels, self._commit_levels = self._commit_levels, set()
-        return settings.promises(row, levels.copy(), self._pooled)
+        promises, self.durability = settings.interpret(row, levels.copy(), self._pooled)
+        return promises
 
     def setup(self) -> str:
         return schema.SETUP
@@ -136,8 +137,9 @@ class PostgresStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         read_at = time.monotonic()
         deadline = read_at + timeout
-        rows = self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""))
-        found = {key.decode(): Seen(value, version.decode(), None) for key, value, version in rows}
+        while (rows := self._run(_SCAN, deadline, self.namespace, prefix, str(cursor or ""))) and not rows[0][3]:
+            self._run(epoch.ESTABLISH, deadline)
+        found = {key.decode(): Seen(value, version.decode(), None, at.decode()) for key, value, version, at in rows}
         if doubtful := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
             self._replicate(deadline)
             self._unconfirmed.replicated(doubtful, read_at)
@@ -149,8 +151,15 @@ class PostgresStore(Store):
         rows = self._run(epoch.DESCRIBE, deadline, self.namespace, current)
         if not rows:
             raise Unavailable("the epoch changed while it was being described")
-        began, last_write, database, timeline = rows[0]
-        return EpochInfo(current, float(began), last_write and float(last_write), database.decode(), timeline.decode())
+        began, last_write, database, timeline, examined_to = rows[0]
+        return EpochInfo(
+            current,
+            float(began),
+            last_write and float(last_write),
+            database.decode(),
+            timeline.decode(),
+            examined_to and examined_to.decode(),
+        )
 
     def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:
         try:

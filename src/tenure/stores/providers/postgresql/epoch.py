@@ -18,16 +18,18 @@ def _optional(variable: str, query: str) -> str:
 
 
 # Only the first keys of each namespace are read, so that a large table cannot delay the recovery. Leases sort before records.
-_NEWEST_WRITES: Final = """
+EXAMINED_KEYS: Final = 10_000
+_NEWEST_WRITES: Final = f"""
     WITH RECURSIVE spaces (name) AS (
         SELECT min(namespace) FROM tenure_documents
         UNION ALL
         SELECT (SELECT min(namespace) FROM tenure_documents WHERE namespace > name) FROM spaces WHERE name IS NOT NULL
     )
-    SELECT jsonb_object_agg(name, extract(epoch FROM newest)), max(newest) INTO newest_writes, newest_write
+    SELECT jsonb_object_agg(name, jsonb_build_array(extract(epoch FROM newest), examined_to)), max(newest)
+    INTO newest_writes, newest_write
     FROM spaces, LATERAL (
-        SELECT max(written) newest
-        FROM (SELECT written FROM tenure_documents WHERE namespace = name ORDER BY key LIMIT 10000) first_keys
+        SELECT max(written) newest, CASE WHEN count(*) = {EXAMINED_KEYS} THEN max(key) END examined_to
+        FROM (SELECT key, written FROM tenure_documents WHERE namespace = name ORDER BY key LIMIT {EXAMINED_KEYS}) first_keys
     ) found
     WHERE name IS NOT NULL;"""
 
@@ -103,5 +105,6 @@ BEGIN
     );
 END $$"""
 
-DESCRIBE: Final = """SELECT extract(epoch FROM began), last_writes ->> $1, d.id, coalesce(timeline, '')
+DESCRIBE: Final = """SELECT extract(epoch FROM began), last_writes -> $1::text ->> 0, d.id, coalesce(timeline, ''),
+    last_writes -> $1::text ->> 1
     FROM tenure_epoch e, tenure_database d WHERE e.id = $2"""

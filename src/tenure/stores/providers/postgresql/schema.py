@@ -91,6 +91,10 @@ END $$;
 DATABASE_OID: Final = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 IS_ORIGINAL: Final = f"xmin = written_by AND table_oid = 'tenure_documents'::regclass AND database_oid = {DATABASE_OID}"
 """SQL that is true for a row of ``tenure_epoch`` or ``tenure_database`` unless it was copied from elsewhere."""
+CURRENT_EPOCH: Final = f"""SELECT min(id) FROM tenure_epoch
+    HAVING every(({IS_ORIGINAL}
+        AND server_started = pg_postmaster_start_time()) IS TRUE)"""
+"""A query for the epoch. It has no result if the epoch must be established first."""
 
 # A procedure has two advantages over separate statements. The server caches its plans, even behind a pooler. And it commits
 # before it sends the reply, so a client that freezes or stops reading never holds a row lock. batch.py describes the format.
@@ -103,6 +107,8 @@ DECLARE
     outcome text;
     answers text[];
     epoch text;
+    -- This is no later than the column "written" of any row that the batch writes.
+    started timestamptz := clock_timestamp();
     ignored text;
 BEGIN
     IF current_setting('transaction_isolation') <> 'read committed' THEN
@@ -115,9 +121,7 @@ BEGIN
         || set_config('client_min_messages', 'warning', true) || set_config('lock_timeout', '1s', true);
     -- With this lock, TRUNCATE cannot come between the epoch and the requests.
     LOCK tenure_documents IN ROW EXCLUSIVE MODE;
-    SELECT min(id) INTO epoch FROM tenure_epoch
-    HAVING every(({IS_ORIGINAL}
-        AND server_started = pg_postmaster_start_time()) IS TRUE);
+    epoch := ({CURRENT_EPOCH});
     IF epoch IS NULL THEN
         RETURN;
     END IF;
@@ -168,7 +172,7 @@ BEGIN
         END IF;
         answers := answers || outcome;
     END LOOP;
-    reply := concat_ws(chr(31), epoch, date_part('epoch', clock_timestamp())::numeric, current_setting('synchronous_commit'))
+    reply := concat_ws(chr(31), epoch, date_part('epoch', started)::numeric, current_setting('synchronous_commit'))
         || chr(30) || array_to_string(answers, chr(30));
     -- A commit with notifications waits for a lock, too.
     ignored := set_config('lock_timeout', '1s', true);

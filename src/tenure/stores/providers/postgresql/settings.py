@@ -9,6 +9,7 @@ from typing import Final
 
 from tenure.core.errors import Unavailable
 from tenure.core.promises import Promises
+from tenure.stores.store import Durability
 
 # An ordinary role sees only the process id and the application name in pg_stat_replication, so other views identify backups
 # and logical replication. A role that sees more can rely on the replay position, which only a standby reports.
@@ -33,7 +34,7 @@ _NOT_AWAITED: Final = (
 )
 
 
-def promises(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> Promises:
+def interpret(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> tuple[Promises, Durability]:
     """Interpret the result of ``QUERY``.
 
     Args:
@@ -53,7 +54,7 @@ def promises(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> P
         risks.append(_ASYNCHRONOUS)
     if standby_names and levels & {"local", "remote_write"}:
         risks.append(_NOT_AWAITED)
-    return Promises(
+    promises = Promises(
         "postgresql",
         loss="noticed",
         records="may_lose_writes" if risks else "durable",
@@ -61,6 +62,7 @@ def promises(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> P
         fence_in_transaction=True,
         warnings=(_POOLED, *risks) if pooled else tuple(risks),
     )
+    return promises, "none" if _NOT_FLUSHED in risks else "replicated" if standby_names and not risks else "flushed"
 
 
 def _standby_may_lag(standby_names: str, senders: list[list[str]]) -> bool:

@@ -1,0 +1,363 @@
+"""Which events on a real PostgreSQL or Redis server count as a possible loss of writes."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.core.backend import LOSSES_KEPT, Loss, with_loss
+from tenure.stores import Document, monitor
+from tenure.stores.providers.postgresql import epoch
+from tenure.stores.rules import losses
+from tenure.stores.rules.bodies import RootBody, decode, encode
+from tests.stores.support_memory import held
+from tests.stores.support_postgresql import DurablePostgres, opened
+from tests.stores.support_redis import await_replica, download_backup, follow
+from tests.stores.support_servers import Redis, running
+from tests.support import eventually
+from tests.support_losses import PATIENCE_S, assert_covers, decided_losses
+
+server = running(DurablePostgres)
+GRACE = "?grace=0.5"
+Connect = Callable[[str], tenure.Coordinator]
+
+
+@pytest.fixture
+def connect() -> Iterator[Connect]:
+    with contextlib.ExitStack() as stack:
+        yield lambda url: stack.enter_context(tenure.connect(url + GRACE, wait=False, timeout=PATIENCE_S))
+
+
+@pytest.fixture
+def url(server: DurablePostgres) -> str:
+    return server.new_role(server.new_database())
+
+
+@pytest.fixture
+def primary() -> Iterator[DurablePostgres]:
+    with DurablePostgres().running() as own:
+        yield own
+
+
+@pytest.fixture
+def redis() -> Iterator[Redis]:
+    with Redis().running() as own:
+        yield own
+
+
+def use(url: str) -> int:
+    """Write a record from a process that does not survive, and return its version."""
+    with tenure.connect(url + GRACE, timeout=PATIENCE_S) as coordinator:
+        decided_losses(coordinator)
+        return coordinator.records.put("key", b"").version
+
+
+def survivor(connect: Connect, url: str) -> tenure.Coordinator:
+    coordinator = connect(url)
+    assert decided_losses(coordinator) == ()
+    coordinator.records.put("key", b"")
+    return coordinator
+
+
+def pretend_crash(server: DurablePostgres, url: str, sql: str = "") -> None:
+    """Empty the unlogged table as crash recovery does, which is much quicker than a crash."""
+    server.run(url, f"TRUNCATE tenure_epoch; {sql}")
+
+
+def pretend_promotion(server: DurablePostgres, url: str, sql: str = "") -> None:
+    """Also make the root describe a synchronously replicated server on another timeline."""
+    with opened(url) as store:
+        seen = store.read("root", PATIENCE_S)
+        body = decode(RootBody, "root", seen.value)
+        body.timeline, body.durability = "0", "replicated"
+        assert store.swap("root", seen.version, Document("0" * 16, encode(body, "0" * 16)), PATIENCE_S)[0]
+    pretend_crash(
+        server, url, f"UPDATE tenure_documents SET written = written - interval '1 day' WHERE key = 'root'; {sql}"
+    )
+
+
+def root(url: str) -> RootBody:
+    with opened(url) as store:
+        return decode(RootBody, "root", store.read("root", PATIENCE_S).value)
+
+
+TWO_HOURS_OLDER = "UPDATE tenure_documents SET written = written - interval '2 hours'"
+LOSE_RECORD = "DELETE FROM tenure_documents WHERE key = 'r/lost'"
+
+
+# PostgreSQL
+
+
+def test_new_database_backup_and_maintenance_are_no_loss(server: DurablePostgres, url: str, connect: Connect) -> None:
+    coordinator = survivor(connect, url)
+    server.tool("pg_dump", url)
+    server.run(url, "VACUUM FULL tenure_documents, tenure_database, tenure_epoch")
+    coordinator.records.get("key")
+    assert coordinator._backend.known_losses() == ()
+    assert decided_losses(connect(url)) == ()
+
+
+def test_new_namespace_in_a_database_that_once_crashed_is_no_loss(server: DurablePostgres, url: str) -> None:
+    use(url)
+    pretend_crash(server, url, TWO_HOURS_OLDER)
+    with tenure.connect(url + GRACE, namespace="new") as coordinator:
+        assert decided_losses(coordinator) == ()
+
+
+@pytest.mark.parametrize("first_request", ["get", "list"])
+def test_losses_are_unknown_from_the_first_answer_until_the_grace_period_ends(
+    server: DurablePostgres, url: str, first_request: str
+) -> None:
+    with tenure.connect(f"{url}?grace=600") as coordinator:
+        backend = coordinator._backend
+        coordinator.records.put("key", b"")
+        assert decided_losses(coordinator) == backend.known_losses() == ()
+        pretend_crash(server, url)
+        assert coordinator.records.get("key") if first_request == "get" else list(coordinator.records.list())
+        assert backend.known_losses() is None
+        with pytest.raises(tenure.Unavailable, match="grace period") as caught:
+            backend.run(backend.losses(600.0))
+        assert caught.value.answered
+
+
+@pytest.mark.parametrize("survives", [True, False])
+@pytest.mark.parametrize(
+    "event",
+    ["crash_one_backend", *(pytest.param(each, marks=pytest.mark.long) for each in ("restart", "clean restart"))],
+)
+def test_restart_and_crash_recovery_are_no_loss(
+    server: DurablePostgres, url: str, connect: Connect, event: str, survives: bool
+) -> None:
+    use(url)
+    coordinator, before = survivor(connect, url) if survives else None, root(url).epoch
+    if event == "clean restart":
+        server.shut_down()
+    getattr(server, "start" if event == "clean restart" else event)()
+    assert decided_losses(coordinator or connect(url)) == ()
+    assert (root(url).epoch == before) == (event == "clean restart")
+
+
+def test_later_trusted_crash_keeps_the_loss_of_an_old_snapshot(
+    server: DurablePostgres, url: str, connect: Connect
+) -> None:
+    version, before = use(url), time.time()
+    # Without a recent write anywhere, the server would date the pretended crash by its last checkpoint.
+    pretend_crash(
+        server, url, f"{TWO_HOURS_OLDER}; INSERT INTO tenure_documents VALUES ('other', '', '', 0, 0, now(), '')"
+    )
+    coordinator = connect(url)
+    (loss,) = decided_losses(coordinator)
+    assert_covers(loss, coordinator, version, before)
+    assert loss.since == pytest.approx(before - 7200, abs=PATIENCE_S)
+    pretend_crash(server, url)
+    assert decided_losses(coordinator) == decided_losses(connect(url)) == (loss,)
+
+
+def test_second_crash_during_the_grace_period_keeps_the_first_one(
+    server: DurablePostgres, url: str, connect: Connect
+) -> None:
+    use(url)
+    pretend_crash(server, url, TWO_HOURS_OLDER)
+    with tenure.connect(url + GRACE):
+        pass
+    pretend_crash(server, url)
+    assert len(decided_losses(connect(url))) == 1
+
+
+def test_lease_renewal_counts_as_the_newest_write(server: DurablePostgres, url: str) -> None:
+    with tenure.connect(f"{url}?grace=600") as coordinator, held(coordinator, lease_time=60) as lease:
+        server.run(url, TWO_HOURS_OLDER)
+        lease.extend(60)
+        pretend_crash(server, url)
+        assert not coordinator.ready()
+        assert [each.trust for each in root(url).incidents] == ["trusted"]
+
+
+@pytest.mark.parametrize("when", ["from the start", "since a reload"])
+def test_crash_without_synchronous_commit_is_a_loss(
+    server: DurablePostgres, url: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    monkeypatch.setattr(monitor, "REFRESH_S", 0.05)
+    coordinator = survivor(connect, url) if when == "since a reload" else None
+    with server.setting("synchronous_commit", "off"):
+        coordinator = coordinator or survivor(connect, url)
+        eventually(lambda: coordinator.promises and root(url).durability == "none", PATIENCE_S, "the root has it")
+        coordinator.close()
+    pretend_crash(server, url)
+    assert len(decided_losses(connect(url))) == 1
+
+
+@pytest.mark.parametrize("event", [pretend_crash, pretend_promotion])
+def test_survivor_that_misses_a_write_objects(
+    server: DurablePostgres, url: str, connect: Connect, event: Callable[..., None]
+) -> None:
+    coordinator = survivor(connect, url)
+    time_before = time.time()
+    version = coordinator.records.put("lost", b"").version
+    event(server, url, LOSE_RECORD)
+    (loss,) = decided_losses(coordinator)
+    assert_covers(loss, coordinator, version, time_before)
+    assert decided_losses(connect(url)) == (loss,)
+
+
+def test_objection_overrides_the_process_that_recorded_the_crash(server: DurablePostgres, url: str) -> None:
+    with tenure.connect(f"{url}?grace=600") as coordinator:
+        coordinator.records.put("lost", b"")
+        pretend_crash(server, url, LOSE_RECORD)
+        tenure.connect(f"{url}?grace=600").close()
+        assert [each.trust for each in root(url).incidents] == ["trusted"]
+        coordinator.records.get("lost")
+        eventually(lambda: root(url).incidents[0].trust == "lost", PATIENCE_S, "the survivor objects")
+
+
+@pytest.mark.parametrize("rolled_back", [True, False])
+def test_survivor_checks_records_that_the_server_did_not_examine(
+    server: DurablePostgres, url: str, connect: Connect, rolled_back: bool
+) -> None:
+    coordinator = survivor(connect, url)
+    filler = f"'default', 'n/' || i, '', 0, 0, now(), '' FROM generate_series(1, {epoch.EXAMINED_KEYS}) i"
+    server.run(
+        url,
+        f"INSERT INTO tenure_documents SELECT {filler}; CREATE TABLE old AS SELECT * FROM tenure_documents WHERE key = 'r/key'",
+    )
+    coordinator.records.put("key", b"newer")
+    coordinator.records.put("lost", b"as if another process purged it")
+    undo = "DELETE FROM tenure_documents WHERE key = 'r/key'; INSERT INTO tenure_documents SELECT * FROM old"
+    pretend_crash(server, url, undo if rolled_back else LOSE_RECORD)
+    assert len(decided_losses(coordinator)) == rolled_back
+
+
+@pytest.mark.parametrize("writer", ["recent", "idle", "gone"])
+def test_promotion_needs_a_survivor_with_a_recent_write(
+    server: DurablePostgres, url: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, writer: str
+) -> None:
+    monkeypatch.setattr(losses, "RECENT_S", 0.0 if writer == "idle" else 600.0)
+    coordinator = survivor(connect, url)
+    coordinator.records.put("last", b"")
+    pretend_promotion(server, url)
+    assert len(decided_losses(connect(url) if writer == "gone" else coordinator)) == (writer != "recent")
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_restored_dump_is_a_copy(server: DurablePostgres, url: str, connect: Connect, survives: bool) -> None:
+    coordinator = survivor(connect, url)
+    server.tool("pg_dump", "--format=custom", "--no-sync", "--file=dump", url)
+    before, version = time.time(), coordinator.records.put("lost", b"").version
+    target = url if survives else server.new_database()
+    as_superuser = "postgresql://shop@" + target.partition("@")[2]
+    server.tool("pg_restore", "--clean", "--if-exists", "--dbname", as_superuser, "dump")
+    reader = coordinator if survives else connect(target)
+    (loss,) = decided_losses(reader)
+    assert_covers(loss, reader, version, before, copy=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("synchronous", "survives"), [(True, True), (True, False), (False, True)])
+def test_promoted_standby_is_trusted_only_if_synchronous_and_with_a_survivor(
+    primary: DurablePostgres, monkeypatch: pytest.MonkeyPatch, synchronous: bool, survives: bool
+) -> None:
+    monkeypatch.setattr(losses, "RECENT_S", 600.0)
+    with DurablePostgres(primary).running() as standby, contextlib.ExitStack() as stack:
+        state = "SELECT sync_state FROM pg_stat_replication WHERE state = 'streaming'"
+        if synchronous:
+            primary.set("synchronous_standby_names", "*")
+        eventually(lambda: primary.ask(state) == [("sync" if synchronous else "async",)], PATIENCE_S, "it streams")
+        url = f"postgresql://shop@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/postgres{GRACE}"
+        coordinator = stack.enter_context(tenure.connect(url, timeout=PATIENCE_S))
+        version = coordinator.records.put("key", b"").version
+        caught_up = "SELECT replay_lsn >= pg_current_wal_flush_lsn() FROM pg_stat_replication"
+        eventually(lambda: primary.ask(caught_up) == [(True,)], PATIENCE_S, "the standby has the write")
+        if not survives:
+            coordinator.close()
+        before = time.time()
+        primary.stop()
+        standby.ask("SELECT pg_promote()")
+        if not survives:
+            coordinator = stack.enter_context(tenure.connect(url, timeout=PATIENCE_S))
+        found = decided_losses(coordinator)
+        assert len(found) == (not (synchronous and survives))
+        for loss in found:
+            assert_covers(loss, coordinator, version, before)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("event", ["point-in-time recovery", "old snapshot", "recent snapshot and a survivor"])
+def test_physical_restore_is_a_loss(primary: DurablePostgres, connect: Connect, event: str) -> None:
+    coordinator = survivor(connect, primary.url)
+    if event == "old snapshot":
+        primary.ask(TWO_HOURS_OLDER)
+    primary.tool("pg_basebackup", "-d", primary.url, "-D", "backup", "--no-sync", "--checkpoint=fast")
+    before, version = time.time(), coordinator.records.put("lost", b"").version
+    if "survivor" not in event:
+        coordinator.close()
+        coordinator = connect(primary.url)
+    primary.stop()
+    data = Path(primary.home, "data")
+    shutil.rmtree(data)
+    Path(primary.home, "backup").rename(data)
+    if event == "point-in-time recovery":
+        (data / "recovery.signal").touch()
+        (data / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
+    primary.start()
+    (loss,) = decided_losses(coordinator)
+    assert_covers(loss, coordinator, version, before)
+    assert coordinator.records.get("lost") is None
+
+
+# Redis
+
+
+def test_new_redis_and_its_backup_are_no_loss(redis: Redis, connect: Connect) -> None:
+    coordinator = survivor(connect, redis.url)
+    download_backup(redis)
+    assert decided_losses(coordinator) == decided_losses(connect(redis.url)) == ()
+
+
+def test_restart_of_redis_is_a_loss_since_its_last_saved_write(redis: Redis, connect: Connect) -> None:
+    decided_losses(connect(redis.url))
+    next_second = int(time.time()) + 1
+    eventually(lambda: time.time() > next_second, PATIENCE_S, "the root's last write is in an earlier second")
+    use(redis.url)
+    redis.ask("SAVE")
+    before, version = time.time(), use(redis.url)
+    redis.restart()
+    coordinator = connect(redis.url)
+    (loss,) = decided_losses(coordinator)
+    assert_covers(loss, coordinator, version, before)
+    assert loss.since >= next_second
+
+
+@pytest.mark.parametrize("event", ["restart", "flush"])
+def test_emptied_redis_is_a_loss_if_a_process_survives(redis: Redis, connect: Connect, event: str) -> None:
+    started = time.time()
+    coordinator = survivor(connect, redis.url)
+    before, version = time.time(), coordinator.records.put("lost", b"").version
+    redis.restart() if event == "restart" else redis.ask("FLUSHALL")
+    (loss,) = decided_losses(coordinator)
+    assert_covers(loss, coordinator, version, before)
+    assert loss.since > started - PATIENCE_S
+    assert decided_losses(connect(redis.url)) == (loss,)
+
+
+def test_failover_of_redis_is_a_loss(redis: Redis, connect: Connect) -> None:
+    with Redis().running() as replica:
+        follow(replica, redis)
+        version, before = use(redis.url), time.time()
+        await_replica(replica, redis)
+        replica.ask("REPLICAOF", "NO", "ONE")
+        with tenure.connect(replica.url + GRACE) as coordinator:
+            (loss,) = decided_losses(coordinator)
+            assert_covers(loss, coordinator, version, before)
+
+
+def test_oldest_losses_are_merged() -> None:
+    kept: tuple[Loss, ...] = ()
+    for number in range(1, LOSSES_KEPT + 3):
+        kept = with_loss(kept, Loss(number, number + 0.5, number, copy=number == 2))
+    assert (len(kept), kept[0], kept[1]) == (LOSSES_KEPT, Loss(1, 3.5, 3, True), Loss(4, 4.5, 4))

@@ -1,0 +1,33 @@
+"""Helpers for the tests of ``Backend.losses``."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import tenure
+from tenure.core.backend import Loss
+from tests.support import eventually
+
+PATIENCE_S = 30.0
+
+
+def decided_losses(coordinator: tenure.Coordinator) -> tuple[Loss, ...]:
+    """Wait until the decision about the last event is made, and return the losses."""
+    backend, found = coordinator._backend, []
+
+    def decided() -> bool:
+        with contextlib.suppress(tenure.Unavailable):
+            found.append(backend.run(backend.losses(PATIENCE_S)))
+        return bool(found)
+
+    eventually(decided, PATIENCE_S, "the losses are decided")
+    assert backend.known_losses() == found[0]
+    return found[0]
+
+
+def assert_covers(loss: Loss, coordinator: tenure.Coordinator, version: int, moment: float, copy: bool = False) -> None:
+    """Check that a loss covers a moment before the event and a version written before it, but no write from now on."""
+    assert 0 < loss.since <= moment <= loss.until <= time.time()
+    assert version < loss.first_version <= coordinator.records.put("after-the-loss", b"").version
+    assert loss.copy == copy
