@@ -121,10 +121,11 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         )
     if root.cause is not None:
         since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
+        trusted = not root.incidents and all(loss.until < root.began for loss in root.losses)
         yield Finding(
             "notice",
             f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
-            f"writes {since} may have been lost, unless the server's settings rule that out",
+            "it lost no confirmed writes" if trusted else f"writes {since} may have been lost",
         )
     yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
 

@@ -1,6 +1,9 @@
 """ZooKeeper: ``zookeeper://USER:PASSWORD@HOST:2181,HOST:2181/PATH``, or ``zookeeper+tls://`` with ``ca``, ``certfile`` and ``keyfile``.
 
 It uses kazoo, and only persistent nodes: the end of a session ends no lease.
+
+A node that is deleted and created again starts its versions from zero, so a late swap could match the wrong document. The id of a
+write serves as the version instead. A node's data starts with that id, and it has one child of that name, which a swap replaces.
 """
 
 from __future__ import annotations
@@ -20,10 +23,11 @@ from tenure.stores.store import Document, Seen, Store
 
 with extra("zookeeper"):
     from kazoo.client import KazooClient
-    from kazoo.exceptions import AuthFailedError, BadVersionError, NoAuthError, NodeExistsError, NoNodeError
+    from kazoo.exceptions import AuthFailedError, NoAuthError, NodeExistsError, NoNodeError, RolledBackError
     from kazoo.security import make_digest_acl
 
 PAGE: Final = 100
+ID_BYTES: Final = 16
 # kazoo logs the password at the level DEBUG. This logger is not among the application's.
 _SILENT: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
 
@@ -40,10 +44,15 @@ def _disconnect(client: Any) -> None:
     thread.join(0.1)
 
 
+def _seen(data: bytes | None, now: float | None) -> Seen:
+    data = data or b""
+    return Seen(data[ID_BYTES:], data[:ID_BYTES].decode(errors="replace"), now)
+
+
 class ZookeeperStore(Store):
     """See ``Store``."""
 
-    reuses_versions = True
+    scans_in_order = True
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -100,21 +109,31 @@ class ZookeeperStore(Store):
         with self._client(timeout) as client:
             now = self._catch_up(client, timeout)
             try:
-                value, stat = client.get_async(self._path(key)).get(timeout=timeout)
+                data, _ = client.get_async(self._path(key)).get(timeout=timeout)
             except NoNodeError:
                 return Seen(None, None, now)
-            return Seen(value or b"", stat.version, now)
+            return _seen(data, now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
-        with self._client(timeout) as client, contextlib.suppress(BadVersionError, NodeExistsError, NoNodeError):
+        path = self._path(key)
+        with self._client(timeout) as client:
+            transaction = client.transaction()
+            if version is not None:
+                transaction.delete(f"{path}/{version}")
             if new is None:
-                client.delete_async(self._path(key), version).get(timeout=timeout)
-                return True, Seen(None, None, None)
-            if version is None:
-                _, stat = client.create_async(self._path(key), new.value, include_data=True).get(timeout=timeout)
+                transaction.delete(path)
             else:
-                stat = client.set_async(self._path(key), new.value, version).get(timeout=timeout)
-            return True, Seen(new.value, stat.version, stat.mtime / 1000)
+                (transaction.create if version is None else transaction.set_data)(path, new.id.encode() + new.value)
+                transaction.create(f"{path}/{new.id}")
+            results = transaction.commit_async().get(timeout=timeout)
+            error = next(
+                (each for each in results if isinstance(each, Exception) and type(each) is not RolledBackError), None
+            )
+            if error is None:
+                now = next((each.mtime / 1000 for each in results if hasattr(each, "mtime")), None)
+                return True, Seen(None, None, now) if new is None else Seen(new.value, new.id, now)
+            if not isinstance(error, (NodeExistsError, NoNodeError)):
+                raise error
         return False, self.read(key, timeout)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
@@ -123,16 +142,15 @@ class ZookeeperStore(Store):
             self._catch_up(client, timeout)
             if not isinstance(cursor, list):
                 children = client.get_children_async(self._parent).get(timeout=timeout)
-                cursor = [
+                cursor = sorted(
                     child[1:].replace("~", "/")
                     for child in children
                     if child.startswith("~" + prefix.replace("/", "~"))
-                ]
+                )
             found = {}
             for key, reply in [(key, client.get_async(self._path(key))) for key in cursor[:PAGE]]:
                 with contextlib.suppress(NoNodeError):
-                    value, stat = reply.get(timeout=timeout)
-                    found[key] = Seen(value or b"", stat.version, None)
+                    found[key] = _seen(reply.get(timeout=timeout)[0], None)
         return found, cursor[PAGE:] or None
 
     def clear(self, timeout: float) -> None:
