@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cli.group.recover import BEFORE
 from tenure.cluster.client.backend import raft_of
+from tenure.cluster.platform.files import BEFORE
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
