@@ -17,8 +17,8 @@ from tenure.core.backend import Loss, with_loss
 
 KEY: Final = b"tenure/restores"
 _VALUE_BYTES: Final = 1280
-# Cluster time starts one commit before the group has formed.
-_FORMING_MS: Final = 5000
+FORMING_S: Final = 5
+"""Cluster time may have run for this long when the first leader begins to form the group, which then takes one more commit."""
 
 
 class Restores(NamedTuple):
@@ -72,7 +72,7 @@ def last_write_ms(table: LeaseTable) -> int:
     if found.open:
         return int(found.losses[-1].since * 1000)
     formed_wall_ms = int(found.losses[-1].until * 1000) if found.losses else wall_clock.begun_ms(table.next_token)
-    return max(0, formed_wall_ms + table.time_ms - found.formed_ms - _FORMING_MS)
+    return max(0, formed_wall_ms + table.time_ms - found.formed_ms - 2 * FORMING_S * 1000)
 
 
 def _put(losses: tuple[Loss, ...], formed_ms: int, write_id: bytes) -> bytes:

@@ -156,8 +156,8 @@ class Server(ServerFields, ServerContext):
 
     def _propose_epoch(self, term: int) -> None:
         if self._opening == term and self.log.term == term:
-            if not self.table.cluster_id:
-                # The wait for the other members is not cluster time, so that ``restores.last_write_ms`` can count from the formation.
+            if not self.table.cluster_id and self.cluster_clock.idle_s() > restores.FORMING_S:
+                # A long wait for the other members is not cluster time, so that ``restores.last_write_ms`` can count from the formation.
                 self.cluster_clock.applied(self.table.time_ms)
             self.log.propose(batch_of(_EPOCH, term, self._base_wall_ms()))
 
