@@ -236,17 +236,17 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
             prometheus(tmp_path, list(group.metrics.values()), rules) as server,
             group,
             tenure.connect(group.endpoints) as coordinator,
+            tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)),
         ):
-            with tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)):
-                expected = {
-                    ("TenureDiskNearlyFull", ""),
-                    ("TenureDiskSlow", ""),
-                    ("TenureRunWithoutEnd", "nightly-report"),
-                }
-                try:
-                    eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
-                finally:
-                    over.set()
+            expected = {
+                ("TenureDiskNearlyFull", ""),
+                ("TenureDiskSlow", ""),
+                ("TenureRunWithoutEnd", "nightly-report"),
+            }
+            try:
+                eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
+            finally:
+                over.set()
 
 
 @pytest.mark.long
