@@ -82,6 +82,6 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         yield Finding(
             "notice",
             f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
-            f"writes {since} may have been lost, unless the server's settings rule that out",
+            "it lost no confirmed writes" if trusted else f"writes {since} may have been lost",
         )
     yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
