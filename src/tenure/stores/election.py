@@ -16,7 +16,7 @@ from tenure.stores.holding import LOOK_S, POLL_MAX_S, Holding
 from tenure.stores.rules import candidates
 from tenure.stores.rules.candidates import Description
 from tenure.stores.rules.names import NAMES
-from tenure.stores.rules.requests import Pause, Rule
+from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.tasks import Task
 
 # How often a candidate looks while the name is free and others may claim it first.
@@ -156,7 +156,7 @@ class StoreElection:
             if self._loop.clock() < after:
                 task.listen(key, rules.documents.new_id())
                 self._loop.listen()
-                yield Pause(max(0.0, after - self._loop.clock()))
+                yield Sleep(max(0.0, after - self._loop.clock()))
             # Dropping a holder changes the counters, so the strategy must see what is written.
             body = yield from rules.names.tidied(self._name)
             if self._key in self._registrations.kept and candidates.find(body, self._node) is None:

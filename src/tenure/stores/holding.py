@@ -21,7 +21,7 @@ from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.records import RecordWrite
-from tenure.stores.rules.requests import Pause, Rule
+from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
 
@@ -153,7 +153,7 @@ class Holding:
                     yield from self.grants.withdraw(request)
             if self.loop.clock() >= wait_until:
                 return None
-            yield Pause(self.loop.random.uniform(0.0, POLL_MIN_S))
+            yield Sleep(self.loop.random.uniform(0.0, POLL_MIN_S))
 
     def _wait(self, task: Task[Grants], request: Acquisition, wait_until: float) -> Rule[Hold | None]:
         loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
@@ -182,7 +182,7 @@ class Holding:
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
-            yield Pause(max(0.001, min(pause_s, got.seconds)))
+            yield Sleep(max(0.001, min(pause_s, got.seconds)))
 
     def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
@@ -197,7 +197,7 @@ class Holding:
             task.until = max(task.until, loop.clock() + grace_s + task.timeout_s)
         elif loop.clock() + min(grace_s, POLL_MAX_S) >= task.until:
             raise refused(f"{about}: {loop.target.shown} grants nothing for another {grace_s:.1f} s", hint)
-        yield Pause(min(grace_s, POLL_MAX_S))
+        yield Sleep(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
         entry, trust_s = hold.entry, self.rules.grace.trust_s(hold.epoch)

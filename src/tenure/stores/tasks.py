@@ -16,9 +16,9 @@ from tenure.stores.rules.requests import (
     Admit,
     DescribeEpoch,
     Passenger,
-    Pause,
     Request,
     Rule,
+    Sleep,
     StoreRequest,
     Together,
     Turn,
@@ -63,7 +63,7 @@ def _keeps_turn(request: Request, key: str) -> bool:
         return request.requests[0].key == key
     if isinstance(request, (Swap, Read, Turn)):
         return request.key in (key, PRIORITY + key)
-    return request.keeps_turn if isinstance(request, Pause) else isinstance(request, DescribeEpoch)
+    return request.keeps_turn if isinstance(request, Sleep) else isinstance(request, DescribeEpoch)
 
 
 class Task(Awaited, Generic[T]):
@@ -161,7 +161,7 @@ class Task(Awaited, Generic[T]):
 
     def wake(self) -> None:
         self._woken = True
-        if isinstance(self._request, Pause) and self._rule is not None:
+        if isinstance(self._request, Sleep) and self._rule is not None:
             self._resume(None)
 
     def delivered(self, job: PendingRequest, answer: Any) -> None:
@@ -189,7 +189,7 @@ class Task(Awaited, Generic[T]):
         self._advance(None)
 
     def _resume(self, answer: Any) -> None:
-        if isinstance(self._request, Pause):
+        if isinstance(self._request, Sleep):
             self._woken = False
         self._clear()
         if self._given_up:
@@ -219,7 +219,7 @@ class Task(Awaited, Generic[T]):
         loop = self._loop
         if self._turn is not None and not _keeps_turn(request, self._turn.key):
             self._leave_turn()
-        if isinstance(request, Pause):
+        if isinstance(request, Sleep):
             if self._woken:
                 self._woken = False
                 return False
@@ -268,7 +268,7 @@ class Task(Awaited, Generic[T]):
         else:
             pause_s = self._retry_s * loop.random.uniform(0.5, 1.0)
             self._retry_s = min(self.retry_max_s, self._retry_s * 2)
-            self._request, self._timer = Pause(pause_s), loop.call_later(pause_s, self._resume, None)
+            self._request, self._timer = Sleep(pause_s), loop.call_later(pause_s, self._resume, None)
 
     def _time_out(self, cause: CoordinationError | None) -> None:
         if self.instead is not None:

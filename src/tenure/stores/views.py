@@ -17,7 +17,7 @@ from tenure.stores.rules.documents import ROOT
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import NAMES, RECORDS, events
 from tenure.stores.rules.records import record_in
-from tenure.stores.rules.requests import Pause, Rule
+from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.rules.sweep import IDLE_S
 from tenure.stores.tasks import Task
 
@@ -179,7 +179,7 @@ class Views:
             if each.number > after.names.get(name, 0) and (extended or each.kind != "extended")
         ]  # fmt: skip
         if not told:
-            yield Pause(every_s)
+            yield Sleep(every_s)
         return [*sorted(told, key=lambda event: event.sequence)], now
 
     def changes(
@@ -187,7 +187,7 @@ class Views:
     ) -> Rule[list[tuple[str, Record | None]]]:
         """After a pause, return the records that differ from the versions in ``known``."""
         task.until = float("inf")
-        yield Pause(pause_s)
+        yield Sleep(pause_s)
         bodies = yield from self._all(task, RecordBody, prefix)
         there = {key: body for key, body in bodies.items() if body.value is not None}
         changed = [(key, record_in(body)) for key, body in there.items() if known.get(key) != body.version]

@@ -15,7 +15,7 @@ from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, c
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
-from tenure.stores.rules.requests import Passenger, Pause, Rule, Scan, Together, Turn
+from tenure.stores.rules.requests import Passenger, Rule, Scan, Sleep, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
 ROOT: Final = "root"
@@ -421,7 +421,7 @@ class Documents:
             return False
         if now < pause_until:
             pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
-            yield Pause(pause_s, keeps_turn=True)
+            yield Sleep(pause_s, keeps_turn=True)
             race.losses = 0
         elif checked != tick and not race.checked:
             race.checked = True

@@ -65,7 +65,7 @@ class Admit(NamedTuple):
     limit: int
 
 
-class Pause(NamedTuple):
+class Sleep(NamedTuple):
     """Wait for this long, or until the task is woken."""
 
     seconds: float
@@ -73,5 +73,5 @@ class Pause(NamedTuple):
 
 
 StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh
-Request = StoreRequest | Together | Turn | Admit | Pause
+Request = StoreRequest | Together | Turn | Admit | Sleep
 Rule = Generator[Request, Any, T]
