@@ -144,12 +144,12 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         eventually(lambda: "after" in ran, 30.0, "the submitted run has run")
         with held(coordinator) as lease:
             assert crashing < coordinator.history_began(lease.token) < recovered
-        # A time that fell into the outage may be in question, but no later one is.
         first_due = (recovered // 6 + 1) * 6
         eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first time after the crash has run")
         assert first_due in [due.timestamp() for due in times]
-        if crashing // 6 == recovered // 6:
-            assert [run for run in coordinator.jobs.runs("scheduled") if run.state == "failed"] == []
+        # Crash recovery loses no confirmed write, so not even a time that fell into the outage is in question.
+        assert [run for run in coordinator.jobs.runs() if run.state == "failed" or run.suspect_since] == []
+        assert "lost_writes" not in [each.reason for each in coordinator.jobs.state("schedule").skipped]
 
 
 @pytest.mark.long
