@@ -349,7 +349,7 @@ def test_nothing_is_left_unfinished() -> None:
 def test_no_test_sleeps_to_wait_for_a_state() -> None:
     sleeping = re.compile(r"\btime\.sle" + r"ep\(|\basyncio\.sle" + r"ep\((?!0\))")
     # Helpers that poll, programs whose "work" is to sleep, and a simulation's own network, which sleeps in virtual time.
-    allowed = re.compile(r"tests/(support\w*|sim/\w+|lab/\w+|\w+/(support|worker|program)\w*)\.py")
+    allowed = re.compile(r"tests/(support\w*|sim/\w+|jobs/simulation/\w+|lab/\w+|\w+/(support|worker|program)\w*)\.py")
     assert not [line for line in _lines_with(sleeping, files("tests")) if not allowed.match(line)]
 
 

@@ -1,0 +1,184 @@
+"""The checks. The observer is a process that no fault touches, and it reads the engine through ``coordinator.jobs``.
+
+After the last fault it also is the only operator. It ends the pauses, and otherwise acts only on what ``problems()`` reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import tenure
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.jobs.health import LATE_S, Problem
+from tenure.jobs.storage import JobStorage, is_queued
+from tenure.jobs.times import ms_of, run_id
+from tests.jobs.simulation.people import resolve_truthfully
+from tests.jobs.simulation.processes import START
+from tests.jobs.simulation.workload import DAY_S, LEASE_S, MAY_NEED_OPERATOR
+
+if TYPE_CHECKING:
+    from tests.jobs.simulation.world import World
+
+# All work must be finished this long after the last fault.
+FINISH_S = 90.0
+# A job that has work to do, but has done nothing for this long, must have a problem.
+STUCK_S = LATE_S + 2 * LEASE_S + 8.0
+LOOK_S = 4.7
+
+Run = tuple[str, str]
+
+
+class Observer:
+    """Attributes:
+    unsafe, stuck: the violations of safety and of liveness.
+    hidden: the times at which work was stuck although the health check was green.
+    """
+
+    def __init__(self, world: World, coordinator: tenure.aio.Coordinator) -> None:
+        self._world, self._coordinator, self._jobs = world, coordinator, coordinator.jobs
+        self._timeline, self._application = world.timeline, world.application
+        self.unsafe: list[str] = []
+        self.stuck: list[str] = []
+        self.hidden: list[str] = []
+        self.ended: dict[Run, str] = {}
+        self.listed: set[str] = set()
+        self._paused_at = dict.fromkeys(self._application.specs, 0.0)
+
+    async def watch(self) -> None:
+        """Return when all work is finished, or the time for that is up."""
+        world, left = self._world, ["the observer has never reached the store"]
+        while self._timeline.now < world.calm_at + FINISH_S and left:
+            await asyncio.sleep(LOOK_S)
+            with contextlib.suppress(CoordinationError):
+                left = await self._look()
+        self.stuck += left
+        self.unsafe += [*self._repeated(), *([] if left else self._missing())]
+
+    async def _look(self) -> list[str]:
+        """Returns what is not finished yet."""
+        world = self._world
+        self.listed |= {each.key for each in await self._jobs.duplicates()}
+        left = await self._unfinished()
+        if not world.calm:
+            if any(self._is_stuck(name, since) for (name, _), since in left.items()):
+                self._check_health(left, await self._jobs.problems())
+            return ["the faults have not ended"]
+        problems = await self._jobs.problems()
+        self._check_health(left, problems)
+        for problem in problems:
+            await self._attend(problem)
+        found = [f"{name} {id} is not finished" for name, id in left] + [each.message for each in problems]
+        for name, spec in self._application.specs.items():
+            if spec.every and self._application.active_at[name] < world.calm_at:
+                found.append(f"{name} has not run since the last fault")
+                await self._read_job(name, [])
+        return found or await self._leftovers()
+
+    def _expected(self) -> Iterator[tuple[Run, float]]:
+        """Every run that must finish, with the time since when it has been due."""
+        world = self._world
+        yield from ((run, at) for run, at in world.submitted.items() if run not in world.forgotten)
+        for name, spec in self._application.specs.items():
+            until = min(self._timeline.now, world.calm_at)
+            for at in range(spec.every, int(until) + 1, spec.every) if spec.every else ():
+                yield (name, run_id(ms_of(START + at))), at
+
+    async def _unfinished(self) -> dict[Run, float]:
+        left = {run: since for run, since in self._expected() if run not in self.ended}
+        for name, id in list(left):
+            with contextlib.suppress(UsageError):
+                state = (await self._jobs.run(name, id)).state
+                if state in ("done", "cancelled") or (state == "failed" and not self._application.specs[name].steps):
+                    self.ended[name, id] = state
+        for name in sorted({name for name, id in left if (name, id) not in self.ended}):
+            with contextlib.suppress(UsageError):
+                await self._read_job(name, [id for job, id in left if job == name])
+        return {run: since for run, since in left.items() if run not in self.ended}
+
+    async def _read_job(self, name: str, ids: list[str]) -> None:
+        job = await self._jobs.state(name)
+        if job.paused:
+            self._paused_at[name] = self._timeline.now + LOOK_S
+            if self._world.calm:
+                await self._jobs.resume(name)
+        for run in job.runs:
+            if run.ended is not None:
+                self.ended[name, run_id(ms_of(run.due.timestamp()))] = run.outcome.replace("completed", "done")
+        for skipped in job.skipped:
+            first, last = (run_id(ms_of(each.timestamp())) for each in (skipped.first, skipped.last))
+            for id in (id for id in ids if first <= id <= last):
+                self.ended.setdefault((name, id), skipped.reason)
+                if skipped.reason == "missed" and self._application.specs[name].options["catch_up"] == "all":
+                    self.stuck.append(f"{name} {id} was skipped instead of caught up")
+                elif skipped.reason == "lost_writes" and self._world.fault != "lost writes":
+                    self.stuck.append(f"{name} {id} was skipped, although the store has lost nothing")
+
+    def _is_stuck(self, name: str, due_since: float) -> bool:
+        since = max(due_since, self._application.active_at[name], self._paused_at[name], self._world.disturbed_at)
+        return self._timeline.now - since > STUCK_S
+
+    def _check_health(self, left: dict[Run, float], problems: list[Problem]) -> None:
+        for (name, id), since in left.items():
+            if self._is_stuck(name, since) and not any(each.job == name for each in problems):
+                self.hidden.append(f"at {self._timeline.now:.0f} {name} {id} is stuck, but its job has no problem")
+
+    async def _attend(self, problem: Problem) -> None:
+        """Do what the design expects of an operator, and nothing else."""
+        name, jobs = problem.job, self._jobs
+        if problem.kind == "duplicate":
+            self.listed |= {each.key for each in await jobs.duplicates(name)}
+            await jobs.dismiss_duplicates(name)
+        elif problem.kind == "in_doubt":
+            for run in await jobs.runs(name, state="in_doubt"):
+                if run.suspect_since is not None and self._world.fault != "lost writes":
+                    self.stuck.append(f"{name} {run.id} is suspect, although the store has lost nothing")
+                if run.doubt is not None and run.doubt.step in MAY_NEED_OPERATOR:
+                    await resolve_truthfully(self._world, self._coordinator, run)
+        elif problem.kind == "failed" and "max_attempts" in self._application.specs[name].options:
+            for run in await jobs.runs(name, state="failed"):
+                await jobs.retry(name, run.id)
+
+    async def _leftovers(self) -> list[str]:
+        storage = JobStorage(self._coordinator)
+        for name in self._application.specs:
+            if (await self._jobs.state(name)).paused:
+                await self._jobs.resume(name)
+                return [f"{name} is paused"]
+        # Only a sweep removes a stale entry outside the queue, and sweeps are hours apart if the retention is long.
+        sweeps = self._application.retention_s < DAY_S
+        left = [
+            f"the entry {each.key} is left" for each in await storage.open_entries() if sweeps or is_queued(each.key)
+        ]
+        for name in self._application.specs:
+            left += [
+                f"{name} {run.id} is {run.state}" async for run in storage.runs(name) if not run.finished or run.owner
+            ]
+        return left + [f"{name} has not shut down" for name in self._world.stopping]
+
+    # Safety.
+
+    def _repeated(self) -> Iterator[str]:
+        world = self._world
+        for (name, id), count in self._application.starts.items():
+            if count > 1 and not self._application.specs[name].steps:
+                yield f"the schedule {name} has started {count} times for {id}"
+        for effect, calls in world.service.calls.items():
+            if (count := world.service.count(effect)) < 2 or (effect.job, effect.id) in world.forgotten:
+                continue
+            # Only the worker that was overtaken knows that it has made its call.
+            unreported = any(call.overtaken and call.took_effect and not call.reported for call in calls)
+            if not unreported and not any(call.key in self.listed | world.erased for call in calls):
+                yield f"{effect} has happened {count} times, and is not listed as a duplicate"
+
+    def _missing(self) -> Iterator[str]:
+        world = self._world
+        for (name, id), state in self.ended.items():
+            if state == "cancelled" and (name, id) not in world.cancelled:
+                yield f"{name} {id} is cancelled, but nobody has asked for that"
+            for effect in self._application.effects(name, id) if state == "done" else ():
+                excused = (name, f"{id}:{effect.item}") in world.cancelled or (name, id) in world.forgotten
+                if not world.service.count(effect) and not excused:
+                    yield f"{effect} has not happened, although its run is done"

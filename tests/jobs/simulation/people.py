@@ -1,0 +1,86 @@
+"""The processes that use the engine from outside while faults happen: submitters, and operators who give commands at random."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+import tenure
+from tenure.core.errors import CoordinationError
+from tenure.jobs.decorators import AsyncJob
+from tenure.jobs.status import RunState
+
+if TYPE_CHECKING:
+    from tests.jobs.simulation.world import World
+
+RESUBMIT_S = 15.0
+
+
+async def submit_runs(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    process: Any = asyncio.get_running_loop()
+    jobs = world.application.define(coordinator, world.version)
+    names = [name for name, spec in world.application.specs.items() if not spec.every]
+    while names and not world.calm:
+        name = process.random.choice(names)
+        for _ in range(1 if world.application.specs[name].loop else process.random.choice((1, 1, 3))):
+            process.spawn(_submit(world, jobs[name], f"run-{next(world.numbers)}"))
+        await asyncio.sleep(process.random.uniform(0.0, 6.0))
+
+
+async def _submit(world: World, job: AsyncJob, id: str) -> None:
+    """Submit one id until that is confirmed, and sometimes again after that."""
+    process: Any = asyncio.get_running_loop()
+    timeline, draw, run = world.timeline, process.random, (job.name, id)
+    began = timeline.now
+    while timeline.now < began + RESUBMIT_S and not world.calm:
+        with contextlib.suppress(CoordinationError):
+            try:
+                await (job.run(id) if draw.random() < 0.15 else job.submit(id))
+            finally:
+                if timeline.now > began + world.application.retention_s:
+                    world.forgotten.add(run)
+            timeline.note(f"{process.name} has submitted {job.name} {id}")
+            world.submitted.setdefault(run, timeline.now)
+            if draw.random() < 0.75:
+                return
+        await asyncio.sleep(draw.uniform(0.0, 6.0))
+
+
+async def give_commands(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    process: Any = asyncio.get_running_loop()
+    while not world.calm:
+        with contextlib.suppress(CoordinationError):
+            await _command(world, coordinator)
+        await asyncio.sleep(process.random.uniform(0.0, 4.0))
+
+
+async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    process: Any = asyncio.get_running_loop()
+    jobs, draw = coordinator.jobs, process.random
+    name = draw.choice(list(world.application.specs))
+    command = draw.choice(("pause", "resume", "resume", "run_now", "retry", "cancel", "resolve", "resolve", "resolve"))
+    if command in ("pause", "resume", "run_now"):
+        world.timeline.note(f"{process.name}: {command} {name}")
+        await getattr(jobs, command)(name)
+        return
+    runs = list(await jobs.runs())
+    if command == "resolve":
+        for run in runs:
+            await resolve_truthfully(world, coordinator, run)
+    elif runs:
+        run = draw.choice(runs)
+        world.timeline.note(f"{process.name}: {command} {run.job} {run.id}")
+        if command == "cancel":
+            world.cancelled.add((run.job, run.id))
+        await getattr(jobs, command)(run.job, run.id)
+
+
+async def resolve_truthfully(world: World, coordinator: tenure.aio.Coordinator, run: RunState) -> None:
+    """Ask the service about a run's doubt. The worker that made the call is not stopped first, although the docs advise that."""
+    if (doubt := run.doubt) is not None:
+        done = world.service.has_seen(doubt.key)
+        world.timeline.note(f"resolve {doubt} done={done}")
+        await coordinator.jobs.resolve(
+            run.job, run.id, done=done, result=doubt.key if done else None, token=doubt.token
+        )

@@ -1,0 +1,95 @@
+"""The external service that the steps call. It counts every effect, so it is the truth against which the engine is checked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import tenure
+from tests.jobs.simulation.processes import Process, Timeline
+
+# A call that takes effect later than this after it began was held up by a freeze.
+PROMPT_S = 1.0
+
+
+class Effect(NamedTuple):
+    """What must happen once. It does not depend on the idempotency key, so a key that changes shows up as a repetition."""
+
+    job: str
+    id: str
+    item: int | None
+    step: str
+
+
+@dataclass
+class Call:
+    """Attributes:
+    overtaken: somebody asked about its key before it arrived, or it arrived late.
+    reported: its worker lived until the step had ended.
+    """
+
+    key: str
+    began: float
+    arrived: bool = False
+    took_effect: bool = False
+    overtaken: bool = False
+    reported: bool = False
+
+
+class Service:
+    """Attributes:
+    trouble: the share of calls that are refused, and also the share of those that time out.
+    on_call: called with a process right before its call leaves, and again when the call has arrived.
+    """
+
+    def __init__(self, timeline: Timeline) -> None:
+        self._timeline, self._random = timeline, timeline.random
+        self.trouble = 0.0
+        self.on_call: Callable[[Process], object] = lambda process: None
+        self.calls: defaultdict[Effect, list[Call]] = defaultdict(list)
+        self._by_key: defaultdict[str, list[Call]] = defaultdict(list)
+        self._first_seen: dict[str, float] = {}
+
+    def begin(self, effect: Effect, key: str) -> Call:
+        call = Call(key, self._timeline.now)
+        self.calls[effect].append(call)
+        self._by_key[key].append(call)
+        return call
+
+    async def send(self, effect: Effect, call: Call, key_ttl: float) -> str:
+        """The service ignores a key that it has acted on within ``key_ttl``."""
+        process: Any = asyncio.get_running_loop()
+        self.on_call(process)
+        await asyncio.sleep(0)
+        timeline, draw, answer = self._timeline, self._random, process.create_future()
+        refused, times_out = draw.random() < self.trouble, draw.random() < self.trouble
+
+        def arrive() -> None:
+            call.arrived = True
+            call.overtaken |= timeline.now - call.began > PROMPT_S
+            known = timeline.now < self._first_seen.get(call.key, -key_ttl) + key_ttl
+            if not (refused or known or (times_out and draw.random() < 0.5)):
+                call.took_effect, self._first_seen[call.key] = True, timeline.now
+            timeline.note(f"{process.name} calls {effect} {call} refused={refused} times_out={times_out}")
+            process.call_later(draw.choice((0.01, 0.05, 0.2, 1.5)), lambda: answer.done() or answer.set_result(None))
+            self.on_call(process)
+
+        timeline.at(draw.uniform(0.001, 0.05), arrive)
+        await answer
+        if refused:
+            raise tenure.NotDone("refused")
+        if times_out:
+            raise TimeoutError("no answer")
+        return call.key
+
+    def has_seen(self, key: str) -> bool:
+        """What a lookup or an operator finds out."""
+        for call in self._by_key[key]:
+            call.overtaken |= not call.arrived
+        return key in self._first_seen
+
+    def count(self, effect: Effect) -> int:
+        return sum(call.took_effect for call in self.calls.get(effect, ()))

@@ -1,0 +1,61 @@
+"""Faults that the simulation has found, each reduced to the few events that cause it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine, Iterator
+from typing import Any, TypeVar
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.jobs.storage import JobStorage
+from tests.jobs.simulation.backends import SimulatedStore
+from tests.jobs.simulation.processes import Process
+from tests.jobs.simulation.world import World
+
+T = TypeVar("T")
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    """It has no faults, and no processes yet."""
+    with contextlib.closing(World("store", "common", 0, ["charges"], [])) as world:
+        yield world
+
+
+def _finish(process: Process, work: Coroutine[Any, Any, T]) -> T:
+    task = process.spawn(work)
+    while not task.done():
+        process.timeline.step()
+    result: T = task.result()
+    return result
+
+
+async def _serve(world: World, coordinator: tenure.aio.Coordinator, seconds: float) -> None:
+    async with world.application.define(coordinator, 1)["charges"]:
+        await asyncio.sleep(seconds)
+
+
+def test_new_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, write = world.server, JobStorage._write
+    assert isinstance(store, SimulatedStore)
+    world.application.retention_s = 86_400
+
+    async def lose_the_entry(storage: JobStorage, request: Write) -> Any:
+        if request.key.startswith(b"job/run/"):
+            store.lose_writes(0.5, 0.0)
+        return await write(storage, request)
+
+    first, coordinator = world.connect("first")
+    _finish(first, _serve(world, coordinator, 1.0))
+    _finish(first, asyncio.sleep(1.0))
+    with monkeypatch.context() as patch:
+        patch.setattr(JobStorage, "_write", lose_the_entry)
+        assert _finish(first, world.application.define(coordinator, 1)["charges"].submit("order"))
+    first.kill()
+    second, coordinator = world.connect("second")
+    _finish(second, _serve(world, coordinator, 20.0))
+    assert _finish(second, coordinator.jobs.run("charges", "order")).state == "done"

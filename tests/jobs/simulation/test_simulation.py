@@ -1,0 +1,155 @@
+"""The job engine in a simulation: no seed shows a violation, and each rule that is broken on purpose is found.
+
+``python -m tests.jobs.simulation --help`` says how to run more seeds, and how to see the trace of one.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import pytest
+
+from tenure.core.backend import Loss
+from tenure.jobs import health, states, ticker
+from tenure.jobs.claim import Claim
+from tenure.jobs.records import RunRecord
+from tenure.jobs.steps import _Call
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.worker.dispatcher import JobDispatcher
+from tenure.jobs.worker.roster import Roster
+from tests.jobs.simulation.world import WORLDS, World
+
+QUICK_WORLDS = [
+    ("store", "store crash"),
+    ("store", "lost writes"),
+    ("store", "worker's clock"),
+    ("local", "common"),
+    ("local", "no workers"),
+]
+SEEDS_PER_BREAK = 100
+
+_decide, _item_ends = ticker.decide, states.item_ends
+
+
+def _assert_no_violation(backend: str, fault: str, seed: int) -> World:
+    world = World(backend, fault, seed)
+    found = world.run()
+    assert (found.unsafe, found.stuck, found.hidden) == ([], [], []), f"{backend}, {fault}, seed {seed}"
+    assert found.ended or not world.submitted
+    return world
+
+
+@pytest.mark.parametrize(("backend", "fault"), QUICK_WORLDS)
+def test_no_violation(backend: str, fault: str) -> None:
+    _assert_no_violation(backend, fault, 0)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first", [0, 50, 100, 150])
+@pytest.mark.parametrize(("backend", "fault"), WORLDS)
+def test_no_violation_in_many_seeds(backend: str, fault: str, first: int) -> None:
+    for seed in range(first, first + 50):
+        _assert_no_violation(backend, fault, seed)
+
+
+@pytest.mark.parametrize("backend", ["store", "local"])
+def test_same_seed_gives_same_trace(backend: str) -> None:
+    worlds = [World(backend, "store crash", 1, ["mailing", "digest"], faults_s=20) for _ in range(2)]
+    for world in worlds:
+        world.run()
+    assert worlds[0].timeline.trace == worlds[1].timeline.trace
+
+
+async def _nothing(*_: object) -> None:
+    pass
+
+
+async def _no_losses(*_: object) -> list[Loss]:
+    return []
+
+
+def _drop_unfinished_item(run: RunRecord, unfinished: object, now: float) -> None:
+    _item_ends(run, None, now)
+
+
+def _skip_silently(*args: Any) -> ticker.Decision:
+    return _decide(*args)._replace(skipped=[])
+
+
+class Break(NamedTuple):
+    """What to replace, the world that shows it, and a part of the violation that the observer must report.
+
+    The search begins at ``first_seed``, which only saves time: after a change of the engine, a later seed finds the break.
+    """
+
+    owner: object
+    attribute: str
+    broken: Any
+    world: tuple[str, str, list[str], list[str]]
+    violation: str
+    first_seed: int = 0
+    faults_s: float = 20.0
+
+
+BREAKS_OF_SAFETY = {
+    "a call without a key is repeated": Break(
+        states, "key_is_valid", lambda *_: True, ("local", "common", ["orders"], ["service errors"]), "not listed"
+    ),
+    "intents are not saved": Break(
+        Claim, "save", _nothing, ("local", "common", ["orders"], ["kills"]), "not listed", 1
+    ),
+    "an overruled call is not listed": Break(
+        _Call, "_list_duplicate", _nothing, ("local", "common", ["payouts"], ["freezes"]), "not listed", 5, faults_s=40
+    ),
+    "a schedule is retried": Break(
+        states,
+        "is_exhausted",
+        lambda *_: False,
+        ("local", "common", ["tick-latest"], ["service errors"]),
+        "has started",
+    ),
+    "lost writes are ignored": Break(
+        JobStorage, "losses", _no_losses, ("store", "lost writes", ["tick-all"], []), "has started", 3
+    ),
+    "a loop drops an item that fails": Break(
+        states, "item_ends", _drop_unfinished_item, ("local", "common", ["billing"], ["service errors"]), "not happened"
+    ),
+}
+BREAKS_OF_LIVENESS = {
+    "a dead worker keeps its claims": Break(
+        Roster, "is_alive", lambda *_: True, ("local", "common", ["charges"], ["kills"]), "is not finished", 1
+    ),
+    "the queue is never polled": Break(
+        JobDispatcher, "_poll", _nothing, ("local", "common", ["charges"], ["kills"]), "is not finished", 2
+    ),
+    "a resolution wakes no run": Break(
+        JobStorage, "wake_if_resolved", _nothing, ("local", "common", ["orders"], ["service errors"]), "is not finished"
+    ),
+    "skipped times are not recorded": Break(
+        ticker, "decide", _skip_silently, ("local", "no workers", ["digest"], []), "is not finished"
+    ),
+    "the health check is always green": Break(
+        health, "findings", lambda *_: [], ("local", "no workers", ["tick-none"], []), "has no problem"
+    ),
+}
+
+
+def _is_found(broken: Break, monkeypatch: pytest.MonkeyPatch, *, safety: bool) -> bool:
+    monkeypatch.setattr(broken.owner, broken.attribute, broken.broken)
+    backend, fault, jobs, common = broken.world
+    for seed in range(broken.first_seed, broken.first_seed + SEEDS_PER_BREAK):
+        found = World(backend, fault, seed, jobs, common, broken.faults_s).run()
+        if any(broken.violation in each for each in (found.unsafe if safety else found.stuck + found.hidden)):
+            return True
+    return False
+
+
+@pytest.mark.parametrize("name", BREAKS_OF_SAFETY)
+def test_finds_break_of_safety(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _is_found(BREAKS_OF_SAFETY[name], monkeypatch, safety=True)
+
+
+@pytest.mark.parametrize("name", BREAKS_OF_LIVENESS)
+def test_finds_break_of_liveness(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _is_found(BREAKS_OF_LIVENESS[name], monkeypatch, safety=False)
