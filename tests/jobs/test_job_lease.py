@@ -101,9 +101,12 @@ def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, ite
 
 def test_new_idempotency_key_is_unchanged(tenure_local: tenure.Coordinator) -> None:
     keys: list[str] = []
-    job = tenure.job(tenure_local, "billing", max_attempts=1)(
-        lambda run: run.step("charge", lambda key: [keys.append(key), 1 / 0])
-    )  # type: ignore[func-returns-value]
+
+    def times_out(key: str) -> None:
+        keys.append(key)
+        raise TimeoutError
+
+    job = tenure.job(tenure_local, "billing", max_attempts=1)(lambda run: run.step("charge", times_out))
     job.run("again")
     tenure_local.jobs.resolve("billing", "again", done=False, new_key=True)
     job.run("again")
