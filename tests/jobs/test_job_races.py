@@ -37,6 +37,14 @@ def test_forgotten_call_stays_unknown_when_all_later_calls_had_no_effect(tenure_
     assert attempt(kill) == "in_doubt"
 
 
+def test_key_ttl_counts_from_a_call_that_is_no_longer_stored(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=100)
+    for _ in range(5):
+        assert job.run("a").state == "waiting"
+        tenure_fake.clock.advance(19)
+    assert job.run("a").state == "in_doubt"
+
+
 def test_later_call_with_a_longer_key_ttl_does_not_prolong_the_key(tenure_fake: FakeCoordinator) -> None:
     crash(stepping(tenure_fake, kill, key_ttl=100))
     crash(stepping(tenure_fake, kill, key_ttl=DAY))
