@@ -75,7 +75,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "resources": ["backfill meanwhile: ready", "backfill writes"],
         "fence": ["the successor writes 1 row", "the old holder writes 0 rows"],
         "tenants": ["report for acme", "report for initech"],
-        "cut": ["charged", "first worker: running", "shipped", "successor: done"],
+        "cut": ["charged", "first worker: ready", "shipped", "successor: done"],
         "versions": ["release 1 leaves it ready", "release 1 exports"],
         "effects": ["killed in charge: 1 charge, 1 mail, done", "killed in receipt: 1 charge, 1 mail, in_doubt"],
     },

@@ -165,6 +165,11 @@ def test_without_the_time_of_the_backup_each_run_counts_from_its_last_write(tenu
     assert states(tenure_fake) == {"old": "in_doubt"}
 
 
+def test_run_is_shown_as_suspect_before_any_worker_has_seen_it(tenure_fake: FakeCoordinator) -> None:
+    backup = finish_and_restore(tenure_fake, stepping(tenure_fake, str))
+    assert [run.suspect_since for run in tenure_fake.jobs.runs()] == [backup.taken]
+
+
 def test_time_of_the_backup_needs_a_time_zone(tenure_fake: FakeCoordinator) -> None:
     with pytest.raises(tenure.UsageError, match="time zone"):
         tenure_fake.jobs.declare_restore(since=datetime(2026, 1, 1))

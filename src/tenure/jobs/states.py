@@ -319,7 +319,7 @@ def item_ends(run: RunRecord, unfinished: Transition | None, now: float) -> None
 def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
     """Mark a run that was open or due when the store may have lost writes. A later loss does not move the mark."""
     for loss in losses:
-        existed = 0 < run.first_revision < loss.first_version
+        existed = 0 < (run.first_revision or run.revision) < loss.first_version
         was_due = run.due_ms is not None and run.parent is None and run.due_ms / 1000 <= loss.until
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue

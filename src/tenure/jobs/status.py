@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Final, Literal
 
+from tenure.core.errors import Unavailable
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable
 from tenure.jobs.records import (
@@ -248,7 +250,7 @@ async def read_open_runs(
             found[name].pop(id, None)
         else:
             found[name][id] = run
-    runs = await without_dead_owners(storage, [run for of_job in found.values() for run in of_job.values()])
+    runs = await _as_workers_see(storage, [run for of_job in found.values() for run in of_job.values()])
     by_job: dict[str, list[RunRecord]] = {}
     for run in sorted(runs, key=lambda run: (run.created, run.id)):
         by_job.setdefault(run.job, []).append(run)
@@ -259,7 +261,15 @@ def _age(entry: Entry) -> float:
     return entry.run.wake_at or entry.run.created
 
 
-async def without_dead_owners(storage: JobStorage, runs: list[RunRecord]) -> list[RunRecord]:
+async def _as_workers_see(storage: JobStorage, runs: list[RunRecord]) -> list[RunRecord]:
+    """Show what is only written when a worker next claims a run: that it is suspect, and that its owner has died."""
+    if read := [run for run in runs if run.revision and not run.finished]:
+        # While a grace period lasts, it is not decided yet whether writes were lost.
+        with contextlib.suppress(Unavailable):
+            await storage.refresh_controls()
+            losses = await storage.losses()
+            for run in read:
+                states.mark_suspect(run, losses)
     owners = [run.owner for run in runs if run.owner is not None]
     live = await storage.live_workers() if any(is_worker_lease(owner.name) for owner in owners) else set()
 
@@ -309,7 +319,7 @@ def run_state(run: RunRecord) -> RunState:
 async def read_record(storage: JobStorage, job: str, id: str) -> RunRecord | None:
     """The record of one run. It is shown as ready if its worker has died."""
     run = await storage.peek(job, slot(id))
-    return run and (await without_dead_owners(storage, [run]))[0]
+    return run and (await _as_workers_see(storage, [run]))[0]
 
 
 async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:
