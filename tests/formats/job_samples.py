@@ -74,7 +74,7 @@ SAMPLES: list[Stored] = [
     r.Registration("billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat"),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
-    r.History([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
+    r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
     r.Swept(12.5, 11.5),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}),
     r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),

@@ -36,7 +36,10 @@ class Counts:
         finished, made, pages = StoreLoop.finished, Request.__init__, Access._raw_pages
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
-            self.sent += [f"{type(job.request).__name__} {getattr(job.request, 'key', getattr(job.request, 'prefix', ''))}" for job in jobs]
+            self.sent += [
+                f"{type(job.request).__name__} {getattr(job.request, 'key', getattr(job.request, 'prefix', ''))}"
+                for job in jobs
+            ]
             finished(loop, jobs, answers)
 
         def count_raft(request: Request, *args: Any, **keywords: Any) -> None:

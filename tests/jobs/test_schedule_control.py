@@ -179,7 +179,7 @@ def test_request_whose_notification_was_lost_is_found_by_a_poll(
         eventually(lambda: ran, PATIENCE_S)
 
 
-# History.
+# JobHistory.
 
 
 def test_newest_runs_are_listed_with_their_outcomes() -> None:

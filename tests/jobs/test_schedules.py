@@ -21,7 +21,7 @@ from tenure.cluster.client.backend import raft_of
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import AsyncJob, Job
-from tenure.jobs.records import HISTORY_LENGTH, History
+from tenure.jobs.records import HISTORY_LENGTH, JobHistory
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting
@@ -231,7 +231,7 @@ def test_schedule_that_always_fails_stores_a_count_instead_of_its_runs(tenure_fa
             driver.advance(10)
             most_records = max(most_records, len(stored_keys(tenure_fake, "job/run/", "job/queue/", "job/parked/")))
         assert most_records <= 2 * HISTORY_LENGTH
-        history = without_loop(JobStorage(tenure_fake).read(History, "job"))
+        history = without_loop(JobStorage(tenure_fake).read(JobHistory, "job"))
         assert history is not None
         assert (streak := history.failures) is not None
         assert (streak.count, streak.first.error, streak.last.error) == (100, "ValueError: first", "OSError: later")

@@ -16,7 +16,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import (
     HISTORY_LENGTH,
     Cursor,
-    History,
+    JobHistory,
     Owner,
     Registration,
     Skip,
@@ -37,7 +37,7 @@ def past(
     coordinator: tenure.Coordinator, about: Registration, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
 ) -> None:
     """Register a job with some finished runs. ``failed`` counts from the newest, which is 0."""
-    storage, dice, history = JobStorage(coordinator), random.Random(about.name), History()
+    storage, dice, history = JobStorage(coordinator), random.Random(about.name), JobHistory()
     newest = int(storage.now() - 1.4 * takes_s) // apart_s * apart_s
     # No process runs these, and none may become overdue during a test.
     without_loop(storage.register(replace(about, jitter_ms=3_600_000)))

@@ -100,7 +100,7 @@ class Claim:
         self._claimed_at = run.revision
         self._state.token = max(run.revision, run.token)
         run.token = run.token if keeps_name else self._state.token
-        self.lease = (_View if self.storage.blocks else _AsyncView)(self)
+        self.lease = (_ClaimLease if self.storage.blocks else _AsyncClaimLease)(self)
 
     @property
     def token(self) -> int:
@@ -249,7 +249,7 @@ class _ClaimState(LeaseState):
             callback()
 
 
-class _ViewBase(LeaseBase):
+class _ClaimLeaseBase(LeaseBase):
     """What both kinds of views share. The worker's own lease is renewed anyway, so there is nothing to extend."""
 
     __slots__ = ()
@@ -275,7 +275,7 @@ class _ViewBase(LeaseBase):
         return UsageError("the lease of a run cannot be exported", "another worker takes over when this attempt ends")
 
 
-class _View(_ViewBase, Lease):
+class _ClaimLease(_ClaimLeaseBase, Lease):
     def __init__(self, claim: Claim) -> None:
         super().__init__(claim.storage.backend, claim._state)
         self._claim = claim
@@ -296,13 +296,13 @@ class _View(_ViewBase, Lease):
         return self._released()
 
 
-class _AsyncView(_ViewBase, AsyncLease):
+class _AsyncClaimLease(_ClaimLeaseBase, AsyncLease):
     def __init__(self, claim: Claim) -> None:
         super().__init__(claim.storage.backend, claim._state)
         self._claim = claim
 
     def for_threads(self) -> Lease:
-        return _View(self._claim)
+        return _ClaimLease(self._claim)
 
     async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
         return self._extended(lease_time)

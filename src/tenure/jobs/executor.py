@@ -30,7 +30,7 @@ BACK_OFF_AFTER_DEATHS: Final = 3
 COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
 
 
-class Outcome(NamedTuple):
+class Disposition(NamedTuple):
     """What became of a run that a worker has considered.
 
     Attributes:
@@ -65,7 +65,9 @@ async def holding(job: Definition, names: Sequence[str], wait_time: float) -> As
                 lease.release_soon()
 
 
-async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str, *, announced: bool = False) -> Outcome:
+async def work_on(
+    job: Definition, worker: Worker, run_slot: str, entry: str, *, announced: bool = False
+) -> Disposition:
     """Make one attempt of the run that a queue entry points to, if it is free. Raises CoordinationError if that cannot be found out."""
     storage = job.storage
     await storage.refresh_controls(worker.controls_age_s)
@@ -73,38 +75,38 @@ async def work_on(job: Definition, worker: Worker, run_slot: str, entry: str, *,
         run = await storage.load(job.name, run_slot)
     except Unreadable:
         # It must not hold up the other runs. The health check reports it.
-        return Outcome("not_now")
+        return Disposition("not_now")
     if run is None or run.entry != entry:
-        return Outcome("taken" if await storage.drop_entry(entry, run) else "not_now")
+        return Disposition("taken" if await storage.drop_entry(entry, run) else "not_now")
     if (refusal := await why_not(job, worker, run, announced=announced)) is not None:
         return refusal
     async with holding(job, job.resources, LEASE_WAIT_S) as resources:
-        return Outcome("blocked") if resources is None else await attempt(job, worker, run, resources)
+        return Disposition("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
-async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced: bool = False) -> Outcome | None:
+async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced: bool = False) -> Disposition | None:
     """Return None if this worker may claim the run. The caller must not be executing it already."""
     due, owner = states.ready_at(run), run.owner
     if due is None:
-        return Outcome("taken")
+        return Disposition("taken")
     if due > job.storage.now() or run.version > job.version or _is_paused(job, run):
-        return Outcome("not_now")
+        return Disposition("not_now")
     if owner is not None and owner.name != worker.lease.name:
         alive = worker.is_alive(owner)
         if alive or (alive is None and not await has_ended(job.storage, owner)):
-            return Outcome("taken", owner)
+            return Disposition("taken", owner)
     if run.unverified:
         return await _verify_origin(job, run)
     # A submitter withdraws a run whose id is in the archive, and announces only the others. But it may be slow, or have died.
     checked = run.began is not None or (announced and run.revision == run.first_revision)
-    return Outcome("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
+    return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
 
 def _is_paused(job: Definition, run: RunRecord) -> bool:
     return job.storage.control(job.name).holds_back(job.version, run.bypassed_pause)
 
 
-async def _verify_origin(job: Definition, run: RunRecord) -> Outcome | None:
+async def _verify_origin(job: Definition, run: RunRecord) -> Disposition | None:
     """A worker that freezes just before it creates a run can bring back one that has long been finished and deleted. Discard that.
 
     A sweep deletes an item's run only after its loop's, and never deletes the newest scheduled run.
@@ -120,30 +122,30 @@ async def _verify_origin(job: Definition, run: RunRecord) -> Outcome | None:
             return None
         if (run.due_ms or 0) > (cursor.followed_ms if run.requested else cursor.last_ms):
             # The ticker has not recorded it yet.
-            return Outcome("not_now") if job.plan is not None else None
+            return Disposition("not_now") if job.plan is not None else None
     await storage.discard(run)
-    return Outcome("taken")
+    return Disposition("taken")
 
 
-async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Sequence[AnyLease]) -> Outcome:
+async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Sequence[AnyLease]) -> Disposition:
     """Claim a run that ``why_not`` has passed, and take it as far as it goes."""
     storage, name = job.storage, run_lease_name(job.name, run.id)
     await storage.refresh_controls(worker.controls_age_s)
     if job.stopping.is_set() or _is_paused(job, run):
-        return Outcome("not_now")
+        return Disposition("not_now")
     # The previous owner may have fenced a transaction with the run's own lease: see ``Claim.fencing_lease``.
     has_run_lease = worker.lease.name == name
     async with holding(job, [name] if run.owner is not None and not has_run_lease else [], LEASE_WAIT_S) as barrier:
         if barrier is None:
-            return Outcome("not_now")
+            return Disposition("not_now")
         if any(lease.confidence == "lost" for lease in (worker.lease, *resources)):
-            return Outcome("not_now")
+            return Disposition("not_now")
         run_lease = worker.lease if has_run_lease else next(iter(barrier), None)
         try:
             if not is_queued(run.entry):
                 await storage.apply(run, states.requeued(run))
         except VersionConflictError:
-            return Outcome("taken")
+            return Disposition("taken")
         claim = Claim(job, worker, run, resources, run_lease)
         worker.began(claim)
         try:
@@ -153,7 +155,7 @@ async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Se
             worker.ended(claim)
 
 
-async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Outcome:
+async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Disposition:
     job, run, storage = claim.job, claim.run, claim.storage
     took_over = run.state == "running"
     backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
@@ -162,7 +164,7 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Out
         await claim.begin(counts=not lost_attempt)
     except VersionConflictError:
         claim.settled = True
-        return Outcome("taken")
+        return Disposition("taken")
     try:
         # The store may have lost writes between the read and the claim.
         states.mark_suspect(run, await storage.losses())
@@ -170,14 +172,14 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Out
         await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
     except ClaimLost as lost:
         log.warning("job.interrupted name=%s id=%s token=%d reason=%s", job.name, run.id, claim.token, lost)
-        return Outcome("attempted")
+        return Disposition("attempted")
     with contextlib.suppress(CoordinationError):
         if not run.finished and run.current.open_step():
             # A resolution that arrived during the attempt could not wake the run.
             await storage.wake_if_resolved(job.name, run.id)
         if run.finished and run.due_ms is not None:
             await storage.record_history(job.name)
-    return Outcome("attempted")
+    return Disposition("attempted")
 
 
 async def _execute(

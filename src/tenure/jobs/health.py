@@ -50,7 +50,7 @@ class Problem:
     message: str
 
 
-class Finding(NamedTuple):
+class Diagnosis(NamedTuple):
     """A problem with its details. ``affected`` runs or calls have it, and ``run`` is the oldest of them that is open."""
 
     kind: ProblemKind
@@ -70,9 +70,9 @@ def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
     return sorted(found, key=lambda each: (PROBLEM_KINDS.index(each.kind), each.job))
 
 
-def findings(job: JobStatus, now: float) -> list[Finding]:
+def findings(job: JobStatus, now: float) -> list[Diagnosis]:
     """At most one of each kind, the most urgent first."""
-    first: dict[ProblemKind, Finding] = {}
+    first: dict[ProblemKind, Diagnosis] = {}
     checks = (_unreadable, _failed, _no_worker, _overdue, _skipping, _in_doubt, _duplicates, _too_long, _retrying)
     for check in checks:
         for finding in check(job, now):
@@ -89,19 +89,19 @@ def _runs(runs: Sequence[RunRecord], singular: str, plural: str) -> str:
     return f"Run {runs[0].id} {singular}" if len(runs) == 1 else f"{len(runs)} runs {plural}, such as {runs[0].id}"
 
 
-def _unreadable(job: JobStatus, now: float) -> Iterator[Finding]:
+def _unreadable(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.unreadable is not None:
-        yield Finding("unreadable", now, f"It cannot be read: {job.unreadable}.")
+        yield Diagnosis("unreadable", now, f"It cannot be read: {job.unreadable}.")
 
 
-def _failed(job: JobStatus, now: float) -> Iterator[Finding]:
+def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     """A job's run fails until it is retried or cancelled. Anything else fails until a later run succeeds."""
     if runs := [run for run in job.open if run.state == "failed"]:
         message = f"{_runs(runs, 'has failed', 'have failed')}: {runs[0].error}"
-        yield Finding("failed", min(run.updated for run in runs), message, len(runs), runs[0])
+        yield Diagnosis("failed", min(run.updated for run in runs), message, len(runs), runs[0])
     if (streak := job.history.failures) is not None and not streak.over:
         what = "The last run" if streak.count == 1 else f"The last {streak.count} runs"
-        yield Finding("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
+        yield Diagnosis("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
 
 
 def _unpaused(job: JobStatus) -> list[RunRecord]:
@@ -120,7 +120,7 @@ def _ready_since(job: JobStatus, run: RunRecord) -> float:
     return max(run.wake_at or 0.0, run.updated, resumed_ms / 1000)
 
 
-def _no_worker(job: JobStatus, now: float) -> Iterator[Finding]:
+def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.about.owner is not None:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
@@ -131,36 +131,38 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Finding]:
             f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
         )
         since = min(now, *(run.updated for run in runs))
-        yield Finding("no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0])
+        yield Diagnosis(
+            "no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0]
+        )
     elif not able and (job.next_ms is not None or job.requested):
         reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
         since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
-        yield Finding("no_worker", min(since, now), f"{reason}, so its schedule is not followed.")
+        yield Diagnosis("no_worker", min(since, now), f"{reason}, so its schedule is not followed.")
 
 
-def _overdue(job: JobStatus, now: float) -> Iterator[Finding]:
+def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
         message = f"A worker whose clock was ahead has run it for {run_id(job.cursor.last_ms)}, so it does not run before then."
-        yield Finding("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
+        yield Diagnosis("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
     if late := sorted(
         (run for run in _unpaused(job) if now - _ready_since(job, run) > LATE_S), key=lambda run: _ready_since(job, run)
     ):
         since = _ready_since(job, late[0])
         message = f"{_runs(late, 'is ready', 'are ready')}, but no worker has started it for {now - since:.0f} s."
-        yield Finding("overdue", since, message, len(late), late[0])
+        yield Diagnosis("overdue", since, message, len(late), late[0])
     # The next run cannot begin before the current one has ended, and that may usually take a while.
     running = any(run.owner is not None for run in job.open)
     patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * (longest_run_s(job) or 0.0) if running else 0.0)
     resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
     if job.next_ms is not None and now - max(job.next_ms, resumed_ms) / 1000 > patience_s:
         blocked = ", because an earlier run is still in progress" if running else ""
-        yield Finding("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
+        yield Diagnosis("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
     requested = job.requested and not job.control.request_is_paused
     if requested and now - max(job.control.requested_ms, resumed_ms) / 1000 > patience_s:
-        yield Finding("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+        yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
-def _skipping(job: JobStatus, now: float) -> Iterator[Finding]:
+def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     """With ``catch_up="none"`` the cursor keeps moving even if no run can start, for example because a resource is never released."""
     if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
         return
@@ -170,34 +172,34 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Finding]:
         message = (
             f"The times from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run since."
         )
-        yield Finding("overdue", since, f"{message} Check whether something else holds the job's name or resources.")
+        yield Diagnosis("overdue", since, f"{message} Check whether something else holds the job's name or resources.")
 
 
-def _in_doubt(job: JobStatus, now: float) -> Iterator[Finding]:
+def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in job.open if run.state == "in_doubt"]:
         sent = [found[1].intents[-1].sent for run in runs if (found := run.current.open_step())]
         message = f"{_runs(runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
-        yield Finding("in_doubt", min(sent, default=runs[0].updated), message, len(runs), runs[0])
+        yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, len(runs), runs[0])
 
 
-def _duplicates(job: JobStatus, now: float) -> Iterator[Finding]:
+def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.duplicates:
         last = job.duplicates[-1]
         message = f"Step {last.step!r} of run {last.id} may have happened twice. {last.call.node_id} called it with key {last.key}."
-        yield Finding("duplicate", job.duplicates[0].call.sent, message, len(job.duplicates))
+        yield Diagnosis("duplicate", job.duplicates[0].call.sent, message, len(job.duplicates))
 
 
-def _too_long(job: JobStatus, now: float) -> Iterator[Finding]:
+def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     longest = longest_run_s(job)
     limit = LONG_WITHOUT_HISTORY_S if longest is None else max(LONG_LEAST_S, LONG_FACTOR * longest)
     if runs := sorted(
         (run for run in job.open if run.owner is not None and now - run.updated > limit), key=lambda run: run.updated
     ):
         message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - runs[0].updated:.0f} s."
-        yield Finding("too_long", runs[0].updated, message, len(runs), runs[0])
+        yield Diagnosis("too_long", runs[0].updated, message, len(runs), runs[0])
 
 
-def _retrying(job: JobStatus, now: float) -> Iterator[Finding]:
+def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     failing = [
         run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
     ]
@@ -205,4 +207,4 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Finding]:
     repeated = [run for run in failing if run.state == "waiting" or run.current.attempts > 2]
     if runs := [run for run in repeated if now - (run.failing_since or now) > RETRYING_S]:
         message = f"{_runs(runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
-        yield Finding("retrying", min(run.failing_since or now for run in runs), message, len(runs), runs[0])
+        yield Diagnosis("retrying", min(run.failing_since or now for run in runs), message, len(runs), runs[0])

@@ -381,7 +381,7 @@ class Streak(Part):
 
 
 @dataclass
-class History(Stored):
+class JobHistory(Stored):
     """A job's most recent finished runs, newest first, and its latest failures. Only people and the health check read it."""
 
     runs: list[Summary] = field(default_factory=list)

@@ -18,9 +18,9 @@ from tenure.jobs.records import (
     Cursor,
     Duplicate,
     Entry,
-    History,
     Intent,
     Item,
+    JobHistory,
     Kind,
     Owner,
     Registration,
@@ -163,7 +163,7 @@ class JobStatus:
     about: Registration
     control: Control = field(default_factory=Control)
     cursor: Cursor = field(default_factory=Cursor)
-    history: History = field(default_factory=History)
+    history: JobHistory = field(default_factory=JobHistory)
     open: list[RunRecord] = field(default_factory=list)
     workers: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
@@ -200,7 +200,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         return {} if found is None else {name_slot(name): found}
 
     jobs = {key: JobStatus(about) for key, about in (await read(Registration)).items()}
-    controls, cursors, histories = await read(Control), await read(Cursor), await read(History)
+    controls, cursors, histories = await read(Control), await read(Cursor), await read(JobHistory)
     opened = await read_open_runs(storage, "" if name is None else name_slot(name), problems)
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()

@@ -19,7 +19,7 @@ from tenure.jobs import states
 from tenure.jobs.claim import Worker
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import LEASE_WAIT_S, Outcome, attempt, holding, why_not
+from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, why_not
 from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, RunRecord, Skip, SkipReason
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import Plan, ms_of, run_id
@@ -50,7 +50,7 @@ class Decision(NamedTuple):
 class Tick(NamedTuple):
     """How a tick ended, and when the next one is due, in seconds since 1970. 0 means that more may be due already."""
 
-    outcome: Outcome
+    outcome: Disposition
     again_at: float
 
 
@@ -139,14 +139,14 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
         again_ms = plan.after(ms_of(storage.earliest()))
         if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_held_back(job):
             again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
-        return Tick(Outcome("not_now"), again_ms / 1000)
+        return Tick(Disposition("not_now"), again_ms / 1000)
     async with holding(job, job.resources, LEASE_WAIT_S if job.queues else 0.0) as resources:
         if resources is None:
-            return Tick(Outcome("blocked"), 0.0)
+            return Tick(Disposition("blocked"), 0.0)
         try:
             return Tick(await _start(job, worker, resources, waiting_since_ms), 0.0)
         except VersionConflictError:
-            return Tick(Outcome("taken"), 0.0)
+            return Tick(Disposition("taken"), 0.0)
 
 
 def _is_held_back(job: Definition) -> bool:
@@ -185,13 +185,13 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     return cursor, decision, run
 
 
-async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Outcome:
+async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Disposition:
     storage = job.storage
     # A scheduled time can be followed by a pause at any moment, so this does not rely on a notification.
     await storage.refresh_controls()
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():
-        return Outcome("taken")
+        return Disposition("taken")
     previous = None if cursor.newest is None else await storage.load(job.name, slot(cursor.newest))
     if previous is not None and previous.finished:
         # Its worker may have died before it could add the run to the history.
@@ -202,17 +202,17 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
             return await attempt(job, worker, previous, resources)
         if refusal is None or refusal.owner is not None:
             # It has let its items go first, or its worker's lease has not ended yet.
-            return Outcome("blocked")
+            return Disposition("blocked")
         if previous.unverified:
             # Only the newest run can be verified.
             previous.unverified = False
             await storage.save(previous)
     created = await storage.create(run, notify=False)
     if not await _advance(job, cursor, decision, run):
-        return Outcome("taken")
+        return Disposition("taken")
     found = run if created else await storage.load(job.name, slot(run.id))
     if found is None:
-        return Outcome("taken")
+        return Disposition("taken")
     return (None if created else await why_not(job, worker, found)) or await attempt(job, worker, found, resources)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from tenure.core.plain import plain
-from tenure.jobs.health import PROBLEM_KINDS, Finding
+from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
 from tenure.web import words
 from tenure.web.jobs import OPEN_STATES, Job, Run, from_record
 
@@ -86,7 +86,7 @@ def _row(job: Job) -> dict[str, Any]:
     }
 
 
-def _problem(finding: Finding, now: float) -> dict[str, Any]:
+def _problem(finding: Diagnosis, now: float) -> dict[str, Any]:
     return {**finding._asdict(), "run": finding.run and from_record(finding.run, now)}
 
 

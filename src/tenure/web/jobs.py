@@ -106,7 +106,7 @@ class Job:
     """
 
     status: JobStatus
-    findings: list[health.Finding]
+    findings: list[health.Diagnosis]
     counts: Counter[str] = field(default_factory=Counter)
     suspect: int = 0
     urgent: list[Run] = field(default_factory=list)

@@ -25,7 +25,7 @@ from tenure.jobs.records import (
     DeclaredLosses,
     Duplicate,
     Entry,
-    History,
+    JobHistory,
     Owner,
     Registration,
     Resolution,
@@ -398,7 +398,7 @@ class JobStorage(Access):
         return {key.removeprefix(folder): record for key, record in found.items() if key != keys.DECLARED}
 
     async def write(
-        self, job: str, record: Registration | Cursor | History | Swept, persist: Persistence | None = None
+        self, job: str, record: Registration | Cursor | JobHistory | Swept, persist: Persistence | None = None
     ) -> bool:
         return await self._try_save(keys.FOLDERS[type(record)] + name_slot(job), record, persist=persist)
 
@@ -425,7 +425,7 @@ class JobStorage(Access):
         """Add the runs that this process has finished to the job's history."""
         pending = self.shared.unrecorded[job]
         while runs := list(pending):
-            history = await self.read(History, job) or History()
+            history = await self.read(JobHistory, job) or JobHistory()
             for run in runs:
                 history.add(run)
             if await self.write(job, history):

@@ -10,7 +10,7 @@
 ``job/duplicate/JOB/KEY``                   a ``Duplicate``
 ``job/about/JOB``                           a ``Registration``
 ``job/control/JOB``                         a ``Control``; ``job/control/.losses`` holds the ``DeclaredLosses``
-``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``History``
+``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``JobHistory``
 ``job/swept/JOB``                           a ``Swept``
 ``job/worker/ID``                           a ``WorkerRecord``, which counts while the lease ``job/.worker/ID`` lasts
 ``job/notify/N``                            the last message, on a backend whose writes cannot carry messages
@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
-from tenure.jobs.records import Control, Cursor, History, Registration, RunRecord, Swept
+from tenure.jobs.records import Control, Cursor, JobHistory, Registration, RunRecord, Swept
 
 ID_MAX_CHARACTERS: Final = 255
 ARCHIVE_BUCKETS: Final = 16_384
@@ -50,7 +50,7 @@ FOLDERS: Final[dict[type, str]] = {
     Registration: "job/about/",
     Control: CONTROL,
     Cursor: "job/cursor/",
-    History: "job/history/",
+    JobHistory: "job/history/",
     Swept: "job/swept/",
 }
 

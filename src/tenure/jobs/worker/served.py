@@ -12,7 +12,7 @@ from tenure.core.errors import CoordinationError
 from tenure.core.runtime.env import Timer
 from tenure.jobs.claim import Worker
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import Outcome, work_on
+from tenure.jobs.executor import Disposition, work_on
 from tenure.jobs.records import Control, Owner
 from tenure.jobs.storage import JobStorage, Ready
 from tenure.jobs.ticker import Tick, tick
@@ -225,7 +225,7 @@ class Served:
         self.busy += 1
         self.runner.spawn(guarded, lambda: post(finish, None))
 
-    def _worked(self, run: Ready, outcome: Outcome | None) -> None:
+    def _worked(self, run: Ready, outcome: Disposition | None) -> None:
         now = self.host.storage.now()
         if outcome is None or outcome.kind == "blocked":
             # A job that shares a resource has waited in line, and must get back in line to have its turn.
