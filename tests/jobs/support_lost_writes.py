@@ -1,0 +1,189 @@
+"""An application with every kind of job, for the tests in which a server crashes or is restored."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
+from typing import Any
+
+import tenure
+from tenure.jobs import Job, Run, RunState
+from tests.jobs.support_jobs import DAY, pages
+from tests.support import eventually
+
+PATIENCE_S = 40.0
+EVERY_S = 0.5
+PLAIN = ("keyed", "unkeyed", "accepting")
+LOOPS = ("keyed-loop", "unkeyed-loop")
+SCHEDULED = ("keyed-nightly", "unkeyed-nightly")
+ITEMS = (1, 2)
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    """Wait for a condition. While the server is down, or its grace period lasts, the condition does not hold."""
+
+    def holds() -> object:
+        with contextlib.suppress(tenure.Unavailable, tenure.Indeterminate):
+            if condition():
+                return True
+        # Reading all jobs every few milliseconds would starve the workers.
+        time.sleep(0.05)
+        return False
+
+    eventually(holds, PATIENCE_S, what)
+
+
+class Shop:
+    """The jobs, and the services that count their calls. It outlives any coordinator.
+
+    Args:
+        no_key: the ``key_ttl`` of the steps whose service knows no keys. A store that may lose writes refuses 0, so tests pass a
+            lifetime that expires immediately, which has the same effect after a loss.
+
+    Attributes:
+        calls: by job, run and step or item.
+        times: what the schedule has run for.
+    """
+
+    coordinator: tenure.Coordinator
+
+    def __init__(self, no_key: float = 0) -> None:
+        self._no_key = no_key
+        self._keys: dict[tuple[str, str, object], set[str]] = {}
+        self._halfway = False
+        self._jobs: dict[str, Job] = {}
+        self._submitted: list[str] = []
+        self.calls: Counter[tuple[str, str, object]] = Counter()
+        self.times: list[datetime] = []
+
+    def _function(self, name: str) -> Callable[..., None]:
+        key_ttl = DAY if name.startswith("keyed") else 0 if name == "accepting" else self._no_key
+
+        def step(run: Run, step: str, what: object) -> None:
+            def call(key: str) -> None:
+                self._keys.setdefault((name, run.id, what), set()).add(key)
+                self.calls[name, run.id, what] += 1
+
+            run.step(step, call, key_ttl=key_ttl)
+
+        def function(run: Run, item: int | None = None) -> None:
+            step(run, "first", item or "first")
+            if name in PLAIN:
+                if self._halfway:
+                    raise ConnectionError("the second service is down")
+                step(run, "second", "second")
+
+        return function
+
+    @contextlib.contextmanager
+    def working(self, target: Any) -> Iterator[None]:
+        """One worker process."""
+        timing: dict[str, Any] = {"every": EVERY_S, "catch_up": "all"}
+        options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN} | {"accepting": {"accept_lost_writes": True}}
+        options |= {name: {"each": pages(ITEMS)} for name in LOOPS} | dict.fromkeys(SCHEDULED, timing)
+        with tenure.connect(target, timeout=2) as self.coordinator, contextlib.ExitStack() as stack:
+            for name, own in options.items():
+                define = tenure.job(self.coordinator, name, max_attempts=1000, backoff=(0.2, 0.2), lease_time=2, **own)
+                self._jobs[name] = stack.enter_context(define(self._function(name)))
+            stack.enter_context(
+                tenure.scheduled(self.coordinator, "schedule", lease_time=2, **timing)(self.times.append)
+            )
+            until(lambda: len(self.coordinator.jobs.names()) == len(options) + 1, "the jobs are registered")
+            yield
+
+    # Making work.
+
+    def submit(self, id: str, names: tuple[str, ...] = PLAIN + LOOPS) -> None:
+        self._submitted.append(id)
+        for name in names:
+            until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]
+
+    def open_runs(self) -> None:
+        """Leave runs open: ``half`` after its first step, and ``new`` before it. They wait until ``resume``."""
+        self._halfway = True
+        self.submit("half", PLAIN)
+        until(lambda: all(self.calls[name, "half", "first"] for name in PLAIN), "the first steps are done")
+        for name in PLAIN + LOOPS:
+            self.coordinator.jobs.pause(name)
+        until(lambda: [run.state for run in self.runs() if run.id == "half"] == ["waiting"] * 3, "the runs wait")
+        self.submit("new")
+        self.await_next_time()
+
+    def resume(self) -> None:
+        self._halfway = False
+        for name in PLAIN + LOOPS:
+            until(lambda name=name: self.coordinator.jobs.resume(name) or True, "the job is resumed")  # type: ignore[misc]
+
+    def finish(self) -> None:
+        self.resume()
+        self.await_next_time()
+        until(lambda: not self.runs(), "all runs have finished")
+
+    def await_next_time(self) -> None:
+        """Wait until the schedule and the scheduled jobs have run for a time that is still ahead now."""
+        now = time.time()
+
+        def newest(name: str) -> float:
+            ids = [id for job, id, _ in list(self.calls) if job == name]
+            return max((datetime.fromisoformat(id.replace("Z", "+00:00")).timestamp() for id in ids), default=0)
+
+        until(lambda: self.times and self.times[-1].timestamp() > now, "the schedule runs")
+        until(lambda: all(newest(name) > now for name in SCHEDULED), "the scheduled jobs run")
+
+    # Looking.
+
+    def runs(self) -> list[RunState]:
+        return list(self.coordinator.jobs.runs())
+
+    def stuck(self) -> list[RunState]:
+        """Wait until the workers have done all that they can, and return the runs that need an operator."""
+        self.await_next_time()
+        found: list[RunState] = []
+
+        def settled() -> bool:
+            found[:] = self.runs()
+            return all(run.state in ("failed", "in_doubt") for run in found)
+
+        until(settled, "every run has finished or needs an operator")
+        return found
+
+    def repeated(self) -> set[str]:
+        """The jobs that have repeated a call."""
+        return {job for (job, _, _), count in list(self.calls.items()) if count > 1}
+
+    def was_called(self, key: str) -> bool:
+        return any(key in keys for keys in list(self._keys.values()))
+
+    def skip_reasons(self) -> set[str]:
+        return {each.reason for each in self.coordinator.jobs.state("schedule").skipped}
+
+    def check_finished(self) -> None:
+        """All work is done, no service has acted twice unless its job accepts that, and a new run needs no operator."""
+        self.submit("later")
+        assert self.stuck() == []
+        until(lambda: not self.coordinator.jobs.problems(), "there are no problems")
+        for id in self._submitted:
+            assert all(self.calls[name, id, step] for name in PLAIN for step in ("first", "second")), id
+            assert id == "half" or all(self.calls[name, id, item] for name in LOOPS for item in ITEMS), id
+        assert not self.repeated() & {"unkeyed", "unkeyed-loop", "unkeyed-nightly"}
+        assert {len(keys) for keys in list(self._keys.values())} == {1}
+        assert self.coordinator.jobs.duplicates() == []
+        for name in SCHEDULED:
+            ids = [id for job, id, _ in list(self.calls) if job == name]
+            assert not _missing(sorted(datetime.fromisoformat(id.replace("Z", "+00:00")) for id in ids)), name
+
+    def check_schedule(self, interrupted: int) -> None:
+        """No time has run twice, and each has run or is recorded as skipped, except for so many whose attempt was interrupted."""
+        times = list(self.times)
+        skipped = self.coordinator.jobs.state("schedule").skipped
+        assert times == sorted(set(times))
+        lost = [due for due in _missing(times) if not any(each.first <= due <= each.last for each in skipped)]
+        assert len(lost) <= interrupted, lost
+
+
+def _missing(times: list[datetime]) -> list[datetime]:
+    step = timedelta(seconds=EVERY_S)
+    return [due for number in range((times[-1] - times[0]) // step) if (due := times[0] + number * step) not in times]

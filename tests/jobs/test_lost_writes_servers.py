@@ -1,0 +1,351 @@
+"""Jobs on real servers that are maintained, crash, fail over or are restored. See the table in ``docs/jobs.md``."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.stores.rules import losses
+from tests.jobs.support_jobs import stepping
+from tests.jobs.support_lost_writes import ITEMS, LOOPS, PLAIN, Shop, until
+from tests.stores.support_postgresql import DurablePostgres
+from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
+from tests.stores.support_servers import Redis
+from tests.support_cluster import NodeGroup
+from tests.system.test_backup import said
+
+pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
+
+long = pytest.mark.long
+# It is as long as a lease, because a shorter grace period would shorten the leases.
+GRACE = "grace=2"
+EXPIRED_KEY_S = 0.001
+
+
+@pytest.fixture
+def server() -> Iterator[DurablePostgres]:
+    with DurablePostgres().running() as started:
+        yield started
+
+
+@contextlib.contextmanager
+def through(
+    shop: Shop, url: Any, before: Callable[[], object], event: Callable[[], Any], survivor: bool
+) -> Iterator[None]:
+    """Leave runs open, and cause an event. If the worker does not survive, the event may return another URL for the next one."""
+    with contextlib.ExitStack() as worker:
+        worker.enter_context(shop.working(url))
+        shop.open_runs()
+        before()
+        if not survivor:
+            worker.close()
+        moved = event()
+        if not survivor:
+            worker.enter_context(shop.working(moved or url))
+        shop.resume()
+        yield
+
+
+def check_all_continue(shop: Shop, url: Any, event: Callable[[], Any], survivor: bool = True) -> None:
+    with through(shop, url, lambda: None, event, survivor):
+        shop.check_finished()
+        shop.check_schedule(interrupted=survivor)
+        assert shop.skip_reasons() == set()
+        assert "accepting" not in shop.repeated()
+
+
+def check_keyed_steps_continue(
+    shop: Shop, url: Any, back_up: Callable[[], object], restore: Callable[[], Any], survivor: bool = False
+) -> None:
+    """All runs finish after ``back_up``, and then ``restore`` erases that."""
+
+    def back_up_and_finish() -> None:
+        back_up()
+        shop.finish()
+
+    with through(shop, url, back_up_and_finish, restore, survivor):
+        stuck = shop.stuck()
+        assert shop.repeated() == {"keyed", "keyed-loop", "keyed-nightly", "accepting"}
+        assert {run.job for run in stuck} == {"unkeyed", "unkeyed-loop", "unkeyed-nightly"}
+        assert {run.id for run in stuck if run.job == "unkeyed-loop"} == {f"new:{item}" for item in ITEMS}
+        assert all(run.suspect_since and "may have lost writes since" in str(run.error) for run in stuck)
+        assert {problem.id for problem in shop.coordinator.jobs.problems()} == {f"{run.job}:in_doubt" for run in stuck}
+        settle_doubts(shop)
+        assert shop.skip_reasons() == {"lost_writes"}
+
+
+def settle_doubts(shop: Shop) -> None:
+    """Do what the messages tell an operator to do: check with the service, and then resolve the step or clear the mark."""
+    jobs = shop.coordinator.jobs
+    while stuck := shop.stuck():
+        for run in stuck:
+            assert run.doubt is not None, run
+            if (called := shop.was_called(run.doubt.key)) or run.doubt.node_id:
+                jobs.resolve(run.job, run.id, done=called, token=run.doubt.token)
+            else:
+                jobs.retry(run.job, run.id, clear_suspect=True)
+    shop.check_finished()
+    shop.check_schedule(interrupted=1)
+
+
+def check_unkeyed_step_is_refused(url: str) -> None:
+    with tenure.connect(url, namespace="other") as coordinator:
+        until(lambda: coordinator.promises.records == "may_lose_writes", "the store says that it may lose writes")
+        job = stepping(coordinator, pytest.fail)
+        until(lambda: job.run("a").state == "failed", "the run has failed")
+        assert "could happen twice" in str(coordinator.jobs.run("job", "a").error)
+
+
+# PostgreSQL.
+
+
+@long
+@pytest.mark.parametrize("survivor", [True, False])
+def test_clean_restart_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
+    def restart() -> None:
+        server.shut_down()
+        server.start()
+
+    check_all_continue(Shop(), f"{server.url}?{GRACE}", restart, survivor)
+
+
+@long
+def test_backups_and_maintenance_of_postgresql(server: DurablePostgres) -> None:
+    def maintain() -> None:
+        base_backup(server)
+        server.tool("pg_dump", server.url)
+        server.ask("VACUUM (FULL, FREEZE, ANALYZE)")
+
+    check_all_continue(Shop(), f"{server.url}?{GRACE}", maintain)
+
+
+@pytest.mark.parametrize("survivor", [True, pytest.param(False, marks=long)])
+def test_crash_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
+    event = server.crash_one_backend if survivor else server.restart
+    check_all_continue(Shop(), f"{server.url}?{GRACE}", event, survivor)
+
+
+@long
+def test_crash_of_postgresql_while_nothing_is_open_does_not_affect_later_work(server: DurablePostgres) -> None:
+    """Nobody asks the server anything between the crash and the next scheduled times."""
+    shop, url = Shop(), f"{server.url}?{GRACE}"
+    with shop.working(url):
+        shop.await_next_time()
+    server.restart()
+    recovered = server.now()
+    until(lambda: server.now() > recovered + 2, "some scheduled times have passed")
+    with shop.working(url):
+        shop.check_finished()
+        shop.check_schedule(interrupted=0)
+        assert shop.skip_reasons() == set()
+
+
+def promote(standby: DurablePostgres) -> None:
+    standby.ask("SELECT pg_promote()")
+    standby.set("synchronous_standby_names", "")
+
+
+def url_of_both(primary: DurablePostgres, standby: DurablePostgres) -> str:
+    hosts = f"127.0.0.1:{primary.port},127.0.0.1:{standby.port}"
+    return f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&{GRACE}"
+
+
+@long
+@pytest.mark.parametrize("survivor", [True, False])
+def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
+    server: DurablePostgres, survivor: bool
+) -> None:
+    with DurablePostgres(server).running() as standby:
+        server.set("synchronous_standby_names", "*")
+        until(lambda: server.ask("SELECT sync_state FROM pg_stat_replication") == [("sync",)], "it is synchronous")
+        shop, url = Shop(), url_of_both(server, standby)
+
+        def switch() -> None:
+            server.stop()
+            promote(standby)
+
+        if survivor:
+            check_all_continue(shop, url, switch)
+        else:
+            with through(shop, url, lambda: None, switch, survivor):
+                assert {run.job for run in shop.stuck()} - {"unkeyed-nightly"} == {"unkeyed", "unkeyed-loop"}
+                settle_doubts(shop)
+
+
+@long
+@pytest.mark.parametrize("survivor", [True, False])
+def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: bool) -> None:
+    with DurablePostgres(server).running() as standby:
+        url = url_of_both(server, standby)
+        check_unkeyed_step_is_refused(url)
+
+        def fall_behind() -> None:
+            ((written,),) = server.ask("SELECT pg_current_wal_lsn()::text")
+            until(lambda: standby.ask(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "it has caught up")
+            standby.set("primary_conninfo", "")
+            until(lambda: not server.ask("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
+
+        def fail_over() -> None:
+            server.stop()
+            promote(standby)
+
+        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, fall_behind, fail_over, survivor)
+
+
+def base_backup(server: DurablePostgres) -> None:
+    server.tool("pg_basebackup", "-d", server.url, "-D", "backup", "--no-sync", "--checkpoint=fast")
+
+
+def restore_base_backup(server: DurablePostgres, new_timeline: bool = False) -> None:
+    """Without a new timeline, the server recovers as it would from a disk snapshot."""
+    server.stop()
+    shutil.rmtree(data := Path(server.home, "data"))
+    Path(server.home, "backup").rename(data)
+    if new_timeline:
+        (data / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
+        (data / "recovery.signal").touch()
+    server.start()
+    until(lambda: server.ask("SELECT pg_is_in_recovery()") == [(False,)], "the recovery has ended")
+
+
+@pytest.mark.parametrize(
+    "noticed_by",
+    ["its timeline", *(pytest.param(each, marks=long) for each in ("its age", "a survivor", "an operator"))],
+)
+def test_physical_restore_of_postgresql(
+    server: DurablePostgres, noticed_by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = f"{server.url}?{GRACE}"
+    if noticed_by == "its age":
+        monkeypatch.setattr(losses, "RECOVERY_S", 0.1)
+
+    def restore() -> None:
+        restore_base_backup(server, new_timeline=noticed_by == "its timeline")
+        if noticed_by == "an operator":
+            with tenure.connect(url) as coordinator:
+                coordinator.jobs.declare_restore()
+
+    check_keyed_steps_continue(Shop(), url, lambda: base_backup(server), restore, noticed_by == "a survivor")
+
+
+@long
+def test_open_runs_in_a_restored_dump_wait_for_an_operator(server: DurablePostgres) -> None:
+    shop, staging = Shop(), server.new_database()
+
+    def dump_and_finish() -> None:
+        server.tool("pg_dump", "--format=custom", "--no-sync", "--file=dump", server.url)
+        shop.finish()
+
+    def copy() -> str:
+        server.tool("pg_restore", "--dbname", staging, "dump")
+        return f"{staging}?{GRACE}"
+
+    with through(shop, f"{server.url}?{GRACE}", dump_and_finish, copy, survivor=False):
+        stuck = shop.stuck()
+        assert shop.repeated() == set()
+        assert all(run.state == "failed" and "the store is a copy" in str(run.error) for run in stuck)
+        expected = {(name, "half") for name in PLAIN} | {(name, "new") for name in PLAIN + LOOPS}
+        assert {(run.job, run.id) for run in stuck if "nightly" not in run.job} == expected
+        # The original is gone, so the work is to continue here. The usual rules for lost writes then apply.
+        for run in stuck:
+            shop.coordinator.jobs.retry(run.job, run.id)
+        settle_doubts(shop)
+        assert shop.skip_reasons() == {"lost_writes"}
+
+
+# Redis.
+
+
+@long
+def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
+    with Redis().running() as redis, Redis().running() as replica:
+
+        def back_up() -> None:
+            download_backup(redis)
+            redis.ask("SAVE")
+            follow(replica, redis)
+
+        check_all_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", back_up)
+        check_unkeyed_step_is_refused(f"{redis.url}?{GRACE}")
+
+
+@long
+@pytest.mark.parametrize("survivor", [True, False])
+def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
+    with Redis().running() as redis:
+        url = f"{redis.url}?{GRACE}"
+        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: redis.ask("SAVE"), redis.restart, survivor)
+
+
+@long
+def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
+    with Redis().running() as redis, Redis().running() as replica:
+
+        def fall_behind() -> None:
+            follow(replica, redis)
+            # Nothing listens on that port.
+            replica.ask("REPLICAOF", "127.0.0.1", 1)
+
+        def fail_over() -> str:
+            redis.stop()
+            replica.ask("REPLICAOF", "NO", "ONE")
+            return f"{replica.url}?{GRACE}"
+
+        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
+
+
+@long
+@pytest.mark.parametrize("event", ["restart", "failover"])
+def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
+    shop = Shop(EXPIRED_KEY_S)
+    with contextlib.ExitStack() as stack:
+        if event == "restart":
+            redis = stack.enter_context(Redis("appendonly yes", "appendfsync always").running())
+            url, cause = redis.url, redis.restart
+        else:
+            _, replica, sentinel = stack.enter_context(watched())
+            url = sentinel_url(sentinel)
+
+            def cause() -> None:
+                sentinel.ask("SENTINEL", "FAILOVER", "shop")
+                primary = ("SENTINEL", "get-master-addr-by-name", "shop")
+                until(lambda: sentinel.ask(*primary)[1] == str(replica.port), "the replica is the primary")
+
+        with through(shop, f"{url}?{GRACE}", lambda: None, cause, survivor=True):
+            assert {run.job for run in shop.stuck()} - {"unkeyed-nightly"} == {"unkeyed", "unkeyed-loop"}
+            settle_doubts(shop)
+
+
+# Raft.
+
+
+@long
+@pytest.mark.parametrize("restored", [False, True], ids=["backup and restart", "restore"])
+def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
+    with NodeGroup(tmp_path, 1) as group:
+        (node,) = group.nodes
+
+        def back_up() -> None:
+            said(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
+
+        def restart() -> None:
+            if not restored:
+                back_up()
+            node.kill()
+            if restored:
+                node.data_dir = tmp_path / "restored"
+                where = ["--listen", node.address, "--single", "--data-dir", str(node.data_dir)]
+                said(["snapshot", "restore", "backup", *where], tmp_path)
+            group.start()
+            group.wait_ready()
+
+        if restored:
+            check_keyed_steps_continue(Shop(), group.endpoints, back_up, restart)
+        else:
+            check_all_continue(Shop(), group.endpoints, restart)
