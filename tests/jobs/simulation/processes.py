@@ -88,12 +88,13 @@ class Process:
 
     def dispose(self) -> None:
         """After the simulation, unwind the coroutines that are left, because the garbage collector would complain about them."""
-        self.dead, self.frozen_until = False, 0.0
-        self._run()
-        while self._tasks:
+        self.frozen_until, self.on_death = 0.0, []
+        while self._ready or self._tasks:
+            # A worker that completes its shutdown here dies again.
+            self.dead = False
+            self._run()
             for task in list(self._tasks):
                 task.cancel()
-            self._run()
         self.dead = True
 
     # As an event loop.
