@@ -141,5 +141,5 @@ def test_run_in_a_declared_copy_waits_until_it_is_cleared(tmp_path: Path, jobs: 
         assert job.run("a").state == "failed"
         assert "failed (suspect)" in jobs("list", 1, url)
         assert "--clear-suspect" in jobs("show mail a", 0, url)
-        jobs("retry mail a --clear-suspect", 0, url)
+        jobs("retry mail --suspect --clear-suspect", 0, url)
         assert job.run("a").state == "done"

@@ -343,7 +343,8 @@ def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(
         before_write(monkeypatch, lambda key, _: key.startswith("job/resolution/"), lambda: resolve(done=False))
         with pytest.raises(VersionConflictError, match="not done, by the operator"):
             resolve(done=True)
-        with pytest.raises(tenure.UsageError, match="is ready, not in doubt"):
+        resolve(done=False)
+        with pytest.raises(VersionConflictError, match="not done, by the operator"):
             resolve(done=True)
         successor.run("a")
 

@@ -40,6 +40,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "ID...": ("ids", {"metavar": "ID", "nargs": "+", "help": "the ids of the runs"}),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
     "--failed": _flag("--failed", "retry all failed runs of the job, instead of passing ids"),
+    "--suspect": _flag("--suspect", "all suspect runs of the job that are not running, instead of ids"),
     "--clear-suspect": _flag(
         "--clear-suspect",
         "confirm that the writes which the store may have lost hide no call of these runs, so their steps may call again",
@@ -258,12 +259,14 @@ def _resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def _retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    if bool(args.ids) == args.failed:
-        raise UsageError("it is not clear which runs to retry", "pass either their ids or --failed")
+    if bool(args.ids) + args.failed + args.suspect != 1:
+        raise UsageError("it is not clear which runs to retry", "pass either their ids, --failed or --suspect")
     jobs = coordinator.jobs
     # All runs are read first, so that a wrong id changes nothing.
     runs = [jobs.run(args.job, id) for id in args.ids] or [
-        run for run in jobs.state(args.job).open if run.state == "failed"
+        run
+        for run in jobs.state(args.job).open
+        if (run.state == "failed" if args.failed else run.suspect_since is not None and run.state != "running")
     ]
     for run in runs:
         jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
@@ -346,7 +349,7 @@ ACTIONS = {
         _resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --version --clear-suspect",
+        "JOB [ID...] --failed --suspect --version --clear-suspect",
         "retry runs now",
         "Retry runs now, and reset their count of attempts. Steps that are done are not repeated. A run is suspect if the store may "
         "have lost writes about it, as after a restore. Pass --clear-suspect only after you have checked with the services that it "

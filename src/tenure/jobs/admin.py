@@ -133,7 +133,9 @@ class AsyncJobs:
             raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
         stored = as_json(result, "the result", RESULT_MAX_BYTES)
         storage, run = self._storage, await self._open_run(name, id)
-        if (call := status.open_call(run)) is None or run.state not in ("in_doubt", "failed"):
+        # Until a worker has applied a resolution, repeating it is harmless, and contradicting it is reported as such.
+        undecided = run.state in ("in_doubt", "failed") or await storage.is_resolved(run)
+        if (call := status.open_call(run)) is None or not undecided:
             raise UsageError(f"run {id!r} of {name!r} is {run.state}, not in doubt", "look at it again")
         if token not in (None, call.token):
             raise VersionConflictError(
