@@ -55,8 +55,9 @@ class PostgreSQL:
         standby.url = standby.url.replace(f":{standby.port}/", f":{port}/")
         standby.port = port
         standby.command += ["-p", str(port)]
-        self._stack.enter_context(standby.running())
+        # Commits wait from now on. If the standby were asynchronous at first, tenure would refuse steps without a key meanwhile.
         self._primary.set("synchronous_standby_names", "walreceiver")
+        self._stack.enter_context(standby.running())
         return standby
 
     def _back_up(self, trial: Trial) -> None:
