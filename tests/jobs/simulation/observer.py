@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 # All work must be finished this long after the last fault.
 FINISH_S = 90.0
+# Runs that share a resource take turns, so each of them adds the longest time that its calls can take.
+TURN_S = 3.0
 # A job that has work to do, but has done nothing for this long, must have a problem.
 STUCK_S = LATE_S + 2 * LEASE_S + 8.0
 LOOK_S = 4.7
@@ -50,12 +52,16 @@ class Observer:
     async def watch(self) -> None:
         """Return when all work is finished, or the time for that is up."""
         world, left = self._world, ["the observer has never reached the store"]
-        while self._timeline.now < world.calm_at + FINISH_S and left:
+        while self._timeline.now < world.calm_at + self._allowed_s() and left:
             await asyncio.sleep(LOOK_S)
             with contextlib.suppress(CoordinationError):
                 left = await self._look()
         self.stuck += left
         self.unsafe += [*self._repeated(), *([] if left else self._missing())]
+
+    def _allowed_s(self) -> float:
+        specs = self._application.specs
+        return FINISH_S + TURN_S * sum("resources" in specs[name].options for name, _ in self._world.submitted)
 
     async def _look(self) -> list[str]:
         """Returns what is not finished yet."""
