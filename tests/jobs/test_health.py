@@ -282,3 +282,16 @@ def test_long_loop_that_makes_progress_is_no_problem(tenure_fake: FakeCoordinato
     with JobDriver(job) as driver:
         assert [driver.run(id).state for id in ("short", "long")] == ["done", "done"]
     assert seen == []
+
+
+def test_waiting_for_the_run_that_has_a_resource_is_no_problem(tenure_local: tenure.Coordinator) -> None:
+    with (
+        hanging(tenure.job(tenure_local, "first", resources=["invoices"])) as (first, began),
+        tenure.job(tenure_local, "second", resources=["invoices"])(print) as second,
+    ):
+        first.submit("a")
+        eventually(lambda: began, PATIENCE_S)
+        second.submit("a")
+        eventually(lambda: tenure_local.jobs.state("second").workers, PATIENCE_S)
+        assert ids_after(tenure_local, 2 * LATE_S) == []
+        assert ids_after(tenure_local, 2 * LONG_WITHOUT_HISTORY_S) == ["first:too_long"]

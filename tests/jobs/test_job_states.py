@@ -22,6 +22,7 @@ OWNER = Owner("worker", 7)
 EVENTS: dict[Event, Callable[[RunRecord], Transition]] = {
     "claimed": lambda run: states.claimed(run, OWNER, "node", 1, counts=True),
     "completed": lambda run: states.completed(),
+    "completed_late": lambda run: states.completed_late(),
     "attempt_failed": lambda run: states.attempt_failed(run, "error", NOW, RETRY, 0.0),
     "rejected": lambda run: states.rejected(run, "error"),
     "doubted": lambda run: states.doubted(run, "error"),
@@ -39,6 +40,7 @@ TABLE = """
 event           ready        running      waiting      in_doubt     failed       done  cancelled
 claimed         running/3    running/3    running/3    in_doubt/3   -            -     -
 completed       -            done/0       -            done/0       -            -     -
+completed_late  -            -            -            -            -            -     -
 attempt_failed  -            waiting/2    -            waiting/2    -            -     -
 rejected        -            failed/2     -            failed/2     -            -     -
 doubted         -            in_doubt/1   -            in_doubt/1   -            -     -
@@ -83,12 +85,13 @@ def test_event_in_every_state(event: Event) -> None:
 
 
 @pytest.mark.parametrize("event", ["attempt_failed", "rejected"])
-def test_failed_run_of_a_schedule_is_finished_and_accepts_no_event(event: Event) -> None:
+def test_failed_run_of_a_schedule_is_finished_and_accepts_only_a_late_success(event: Event) -> None:
     run = after(run_in("running", 1, single_attempt=True), event)
     assert (run.state, run.finished) == ("failed", True)
-    for refused in EVENTS:
+    for refused in EVENTS.keys() - {"completed_late"}:
         with pytest.raises(ValueError, match="cannot be"):
             after(run, refused)
+    assert after(run, "completed_late").state == "done"
 
 
 def test_when_a_run_may_be_claimed() -> None:

@@ -205,3 +205,35 @@ def test_schedule_continues_when_a_foreign_record_is_deleted(
         assert (problem_ids(tenure_fake), ran) == (["job:unreadable"], [])
         tenure_fake.records.delete("job/cursor/job")
         advance_until(tenure_fake, lambda: ran, 0.1)
+
+
+def test_success_after_a_lost_lease_corrects_the_failure(tenure_fake: FakeCoordinator) -> None:
+    times, seen = Timeline(tenure_fake), list[object]()
+
+    def outlasts_its_lease(due: datetime) -> None:
+        for lease in list(tenure_fake.leases()):
+            tenure_fake.lose(lease.name)
+        other.advance(0)
+        seen.extend([outcomes(tenure_fake), problem_ids(tenure_fake)])
+
+    with JobDriver(times.periodic(function=outlasts_its_lease)) as driver, JobDriver(times.periodic()) as other:
+        driver.advance(PERIOD)
+        assert seen == [["failed"], ["job:failed"]]
+        assert (outcomes(tenure_fake), problem_ids(tenure_fake), times.ran) == (["completed"], [], [])
+
+
+def test_emptied_store_costs_only_the_times_up_to_the_loss_and_that_is_a_problem(tenure_fake: FakeCoordinator) -> None:
+    times = Timeline(tenure_fake)
+    with JobDriver(times.periodic()) as driver:
+        driver.advance(PERIOD)
+        tenure_fake.clock.advance(PERIOD)
+        tenure_fake.records.delete("job/cursor/job")
+        tenure_fake.jobs.declare_restore()
+        driver.advance(0)
+        assert (times.skipped(), problem_ids(tenure_fake)) == ([(2, 2, "lost_writes")], ["job:overdue"])
+        tenure_fake.records.delete("job/cursor/job")
+        tenure_fake.jobs.declare_restore()
+        # The next time passes during the grace period.
+        tenure_fake.clock.advance(PERIOD)
+        driver.advance(0)
+        assert (times.ran, problem_ids(tenure_fake)) == ([1, 3], [])

@@ -125,10 +125,10 @@ class Claim:
             await self.storage.save(self.run, self._lasts)
 
     async def end(self, transition: Transition, cause: BaseException | None = None) -> None:
-        """Save how the attempt ended. Raises ClaimLost unless that is confirmed."""
+        """Save how the attempt ended, even after the lease has ended, if nobody has taken over. Raises ClaimLost otherwise."""
         self.withdraw(LossReason.RELEASED)
         with self._writing():
-            await self.storage.apply(self.run, transition, lambda: not self.worker_lease._state.over(), cause)
+            await self.storage.apply(self.run, transition, lambda: True, cause)
         self.settled = True
 
     @contextlib.contextmanager

@@ -69,7 +69,10 @@ class Client:
             with contextlib.suppress(NewerFormat):
                 # Only a worker announces a schedule, because only a worker follows it.
                 if await storage.read(Registration, job.name) is None:
-                    await storage.write(job.name, Registration(job.name, "job", version=job.version))
+                    await storage.write(
+                        job.name,
+                        Registration(job.name, "job", version=job.version, resources=job.registration.resources),
+                    )
             self._registered = True
         run = job.new_run(id)
         run.args = checked

@@ -187,6 +187,7 @@ class Definition:
     def registration(self) -> Registration:
         found = Registration(self.name, "schedule" if self.single_attempt else "job")
         found.version = None if self.single_attempt else self.version
+        found.resources = list(self.resources) if self.queues else []
         if (plan := self.plan) is not None:
             found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms

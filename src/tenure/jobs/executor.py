@@ -172,6 +172,8 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Dis
         await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
     except ClaimLost as lost:
         log.warning("job.interrupted name=%s id=%s token=%d reason=%s", job.name, run.id, claim.token, lost)
+        if run.single_attempt and run.state == "done":
+            await _report_late_success(claim)
         return Disposition("attempted")
     with contextlib.suppress(CoordinationError):
         if not run.finished and run.current.open_step():
@@ -180,6 +182,15 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Dis
         if run.finished and run.due_ms is not None:
             await storage.record_history(job.name)
     return Disposition("attempted")
+
+
+async def _report_late_success(claim: Claim) -> None:
+    """Otherwise an operator might repeat a schedule's run that has succeeded, for example during a restart of the database."""
+    storage, own = claim.storage, claim.run
+    run = await storage.peek(own.job, claim.slot)
+    if run is not None and run.finished and (run.instance, run.state) == (own.instance, "failed"):
+        await storage.apply(run, states.completed_late())
+        await storage.record_history(own.job)
 
 
 async def _execute(

@@ -144,8 +144,14 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
         message = f"A worker whose clock was ahead has run it for {run_id(job.cursor.last_ms)}, so it does not run before then."
         yield Diagnosis("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
+
+    def is_late(since: float, patience_s: float) -> bool:
+        # Work may wait for the run that had the job's resources at the time. If that one hangs, it is reported itself.
+        return now - since > patience_s and not any(began <= since + LATE_S for began in job.resources_taken_at)
+
     if late := sorted(
-        (run for run in _unpaused(job) if now - _ready_since(job, run) > LATE_S), key=lambda run: _ready_since(job, run)
+        (run for run in _unpaused(job) if is_late(_ready_since(job, run), LATE_S)),
+        key=lambda run: _ready_since(job, run),
     ):
         since = _ready_since(job, late[0])
         message = f"{_runs(late, 'is ready', 'are ready')}, but no worker has started it for {now - since:.0f} s."
@@ -154,20 +160,28 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     running = any(run.owner is not None for run in job.open)
     patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * (longest_run_s(job) or 0.0) if running else 0.0)
     resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
-    if job.next_ms is not None and now - max(job.next_ms, resumed_ms) / 1000 > patience_s:
+    if job.next_ms is not None and is_late(max(job.next_ms, resumed_ms) / 1000, patience_s):
         blocked = ", because an earlier run is still in progress" if running else ""
         yield Diagnosis("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
     requested = job.requested and not job.control.request_is_paused
-    if requested and now - max(job.control.requested_ms, resumed_ms) / 1000 > patience_s:
+    if requested and is_late(max(job.control.requested_ms, resumed_ms) / 1000, patience_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
 def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """With ``catch_up="none"`` the cursor keeps moving even if no run can start, for example because a resource is never released."""
+    """The cursor can move although no run starts: after a loss of writes, or with ``catch_up="none"`` and a resource that stays taken."""
     if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
         return
     skip = job.cursor.skipped[-1]
     since = max([skip.first_ms / 1000, *(run.ended for run in job.history.runs)])
+    if skip.reason == "lost_writes" and since <= skip.last_ms / 1000:
+        times = (
+            run_id(skip.last_ms)
+            if skip.first_ms == skip.last_ms
+            else f"{run_id(skip.first_ms)} to {run_id(skip.last_ms)}"
+        )
+        message = f"The store may have lost writes, so it skipped {times}. Check whether that ran, and if not, use 'tenure jobs run'."
+        yield Diagnosis("overdue", skip.first_ms / 1000, message)
     if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > LATE_S:
         message = (
             f"The times from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run since."

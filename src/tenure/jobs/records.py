@@ -281,6 +281,7 @@ class Registration(Stored):
     jitter_ms: int = 0
     version: int | None = None
     owner: str | None = None
+    resources: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -388,9 +389,12 @@ class JobHistory(Stored):
     failures: Streak | None = None
 
     def add(self, run: Summary) -> None:
-        if any((each.id, each.ended) == (run.id, run.ended) for each in self.runs):
+        same = [each for each in self.runs if (each.id, each.began) == (run.id, run.began)]
+        if same and (same[0].state, run.state) != ("failed", "done"):
             return
-        self.runs = sorted([run, *self.runs], key=lambda each: -each.ended)[:HISTORY_LENGTH]
+        self.runs = sorted([run, *(each for each in self.runs if each not in same)], key=lambda each: -each.ended)[
+            :HISTORY_LENGTH
+        ]
         for older in [each for each in self.runs if each.error][HISTORY_LENGTH // 2 :]:
             # Twenty of the longest errors would not fit into a record.
             older.error = None

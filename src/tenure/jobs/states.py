@@ -16,6 +16,7 @@ from tenure.jobs.records import Failure, Item, Owner, RunRecord, State, Summary,
 Event = Literal[
     "claimed",
     "completed",
+    "completed_late",
     "attempt_failed",
     "rejected",
     "doubted",
@@ -33,6 +34,7 @@ _OPEN: Final[tuple[State, ...]] = ("ready", "running", "waiting", "in_doubt", "f
 SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "claimed": ("ready", "running", "waiting", "in_doubt"),
     "completed": _CLAIMED,
+    "completed_late": ("failed",),
     "attempt_failed": _CLAIMED,
     "rejected": _CLAIMED,
     "doubted": _CLAIMED,
@@ -125,6 +127,11 @@ def completed() -> Transition:
     return Transition("completed", "done", 0)
 
 
+def completed_late() -> Transition:
+    """A schedule's function has returned after its run was given up as lost. This is the only event for a finished run."""
+    return Transition("completed_late", "done", 0)
+
+
 def attempt_failed(
     run: RunRecord, error: str, now: float, retry: RetryPolicy, random: float, traceback: str | None = None
 ) -> Transition:
@@ -164,7 +171,9 @@ def handed_back(run: RunRecord, behind: float | None = None) -> Transition:
 
 def abandoned(run: RunRecord) -> Transition:
     """The worker could not save how its attempt ended, and gives up its claim. The attempt counts."""
-    return Transition("abandoned", "ready", run.current.attempts, "its worker could not reach the store", failure=True)
+    return Transition(
+        "abandoned", "ready", run.current.attempts, "its attempt was interrupted, or could not be saved", failure=True
+    )
 
 
 def _not_counted(run: RunRecord) -> int:
@@ -199,7 +208,7 @@ def cancelled() -> Transition:
 def apply(run: RunRecord, transition: Transition, now: float) -> None:
     """Change the run in memory. Raises ValueError if the event cannot happen in its state."""
     event, work = transition.event, run.current
-    if run.finished or run.state not in SOURCES[event]:
+    if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
         raise ValueError(f"a run that is {run.state} cannot be {event}")
     error = transition.error and error_text(transition.error)
     if transition.failure and error:

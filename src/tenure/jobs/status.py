@@ -157,6 +157,7 @@ class JobStatus:
 
     Attributes:
         open: oldest first. A run whose worker has died is shown as ready.
+        resources_taken_at: when the running runs of other jobs began that share a resource with this one.
         unreadable: why some of its records are missing here.
     """
 
@@ -167,6 +168,7 @@ class JobStatus:
     open: list[RunRecord] = field(default_factory=list)
     workers: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
+    resources_taken_at: list[float] = field(default_factory=list)
     unreadable: str | None = None
 
     @property
@@ -200,6 +202,8 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         return {} if found is None else {name_slot(name): found}
 
     jobs = {key: JobStatus(about) for key, about in (await read(Registration)).items()}
+    if name is not None and any(job.about.resources for job in jobs.values()):
+        return [job for job in await read_status(storage) if job.name == name]
     controls, cursors, histories = await read(Control), await read(Cursor), await read(JobHistory)
     opened = await read_open_runs(storage, "" if name is None else name_slot(name), problems)
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
@@ -213,6 +217,15 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
+    for job in jobs.values():
+        rivals = (
+            [each for each in jobs.values() if each is not job and set(each.about.resources) & set(job.about.resources)]
+            if job.about.resources
+            else []
+        )
+        job.resources_taken_at = [
+            run.attempt_began or 0.0 for each in rivals for run in each.open if run.owner is not None
+        ]
     return sorted(jobs.values(), key=lambda job: job.name)
 
 

@@ -307,11 +307,7 @@ class _Call:
             try:
                 return await write()
             except CoordinationError as error:
-                if (
-                    not (error.retryable or error.applied == "unknown")
-                    or job.stopping.is_set()
-                    or storage.monotonic() > until
-                ):
+                if not (error.retryable or error.applied == "unknown") or storage.monotonic() > until:
                     log.error(
                         "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
                         call.job, call.id, call.step, call.key, outcome and outcome.done, error,

@@ -98,9 +98,9 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
         before = await storage.read(Registration, job.name)
         while (plan := job.plan) is not None:
             # A Raft client knows the server's clock only after this.
-            await storage.losses()
+            losses = await storage.losses()
             found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
-            cursor = replace(found) if found else _new_cursor(job)
+            cursor = replace(found) if found else _new_cursor(job, losses)
             changed = first and before is not None and before.times != wanted.times
             if changed and found and (before is None or before.times is None or (found.next_ms or 0) > now_ms):
                 # Otherwise a job that moves from 2:00 to 3:00 would run again today. After a missed time, the new ones catch up.
@@ -113,7 +113,7 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
             await storage.register(wanted)
 
 
-def _new_cursor(job: Definition) -> Cursor:
+def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
     """Times count from the job's first start, or from where this process last saw a cursor that has been lost.
 
     Only the server's clock dates the start, because a worker whose clock is behind would make the job catch up on times before it.
@@ -121,12 +121,15 @@ def _new_cursor(job: Definition) -> Cursor:
     storage = job.storage
     running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
     start_ms = ms_of(storage.now() - running_s)
-    return Cursor(min(job.cursor_ms or start_ms, start_ms))
+    seen_ms = job.cursor_ms or start_ms
+    # Another worker may have run later times. A schedule can go back only if it knows of a loss, whose times it then skips.
+    if job.single_attempt and not any(ms_of(loss.until) >= seen_ms for loss in losses):
+        return Cursor(start_ms)
+    return Cursor(min(seen_ms, start_ms))
 
 
 def _saw(job: Definition, cursor: Cursor) -> None:
-    # Another worker may run a later time at any moment, and a schedule must not repeat that one.
-    job.started_at, job.cursor_ms = None, None if job.single_attempt else cursor.last_ms
+    job.started_at, job.cursor_ms = None, cursor.last_ms
 
 
 async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
@@ -164,9 +167,10 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, RunReco
 async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, RunRecord | None]:
     storage, plan = job.storage, job.plan
     assert plan is not None
-    cursor = await storage.read(Cursor, job.name) or _new_cursor(job)
-    _saw(job, cursor)
+    found = await storage.read(Cursor, job.name)
     control, losses = storage.control(job.name), await storage.losses()
+    cursor = found or _new_cursor(job, losses)
+    _saw(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
     if not _is_held_back(job):
         gaps = gaps_of(control, losses if job.single_attempt else ())
