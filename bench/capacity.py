@@ -105,10 +105,13 @@ def main() -> int:
     if options.runs < (least := DETAILS_KEPT + 2 * ARCHIVE_AFTER_ATTEMPTS):
         parser.error(f"pass at least {least} runs, so that some are archived")
     # Every node of a group holds the same records, so one is enough.
-    with tempfile.TemporaryDirectory() as directory, NodeGroup(directory, size=1) as group:
-        with tenure.connect(group.endpoints) as coordinator:
-            execute(coordinator, options.runs)
-            found = usage(coordinator)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        NodeGroup(directory, size=1) as group,
+        tenure.connect(group.endpoints) as coordinator,
+    ):
+        execute(coordinator, options.runs)
+        found = usage(coordinator)
     return 0 if report(found, options.runs, options.per_day) else 1
 
 

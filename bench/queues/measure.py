@@ -17,8 +17,9 @@ from multiprocessing.process import BaseProcess
 from bench.queues.setting import Setting, Start
 
 PATIENCE_S = 120.0
-# A library that polls needs too long for all samples.
+# A library that polls needs too long for all samples, or for the whole backlog.
 SAMPLING_S = 4.0
+DRAINING_S = 8.0
 RESUME_WITHIN_S = 2.0
 
 
@@ -86,8 +87,8 @@ class Bench:
 
     def drain(self, backlog: set[int]) -> float:
         """The runs started per second. The first fifth does not count, because some workers are still starting then."""
-        times = []
-        while backlog:
+        times: list[float] = []
+        while backlog and (len(times) < 10 or times[-1] - times[0] < DRAINING_S):
             start = self._await_start(backlog.__contains__)
             backlog.remove(start.number)
             times.append(start.at)
