@@ -214,7 +214,8 @@ class SimulatedNode:
 
     def connect(self, process: Process) -> Backend:
         env: Any = process
-        return RaftBackend(_Connector(self), store="local", node_id=process.name, env=env)
+        # With store="local" the client would assume that the node shares its clock.
+        return RaftBackend(_Connector(self), node_id=process.name, env=env)
 
     def crash(self, down_s: float) -> None:
         """All connections break, and the node does not answer for a while. It loses nothing."""
