@@ -98,7 +98,7 @@ def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.
 def test_all_failed_runs_are_retried_at_once(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), max_attempts=1)(lambda run, item: 1 / 0)
     job.run("night")
-    assert "either their ids or --failed" in jobs("retry cli-failed", 2)
+    assert "either their ids, --failed" in jobs("retry cli-failed", 2)
     assert jobs("retry cli-failed --failed") == "night:1 will be retried\nnight:2 will be retried\n"
     assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]
 
@@ -143,3 +143,16 @@ def test_run_in_a_declared_copy_waits_until_it_is_cleared(tmp_path: Path, jobs: 
         assert "--clear-suspect" in jobs("show mail a", 0, url)
         jobs("retry mail --suspect --clear-suspect", 0, url)
         assert job.run("a").state == "done"
+
+
+def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path, jobs: Any) -> None:
+    url = f"sqlite:///{tmp_path}/loop.db"
+    with tenure.connect(url) as coordinator:
+        job = tenure.job(coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)])(print)
+        with job:
+            job.submit("a")
+            eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
+        assert "--force" in jobs("run billing", 2, url)
+        assert not coordinator.jobs.state("billing").requested
+        jobs("run billing --force", 0, url)
+        assert coordinator.jobs.state("billing").requested

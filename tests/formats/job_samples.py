@@ -65,7 +65,7 @@ RUN = r.RunRecord(
     checked_until=3.5,
     copied=True,
 )
-SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why")
+SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2)
 SAMPLES: list[Stored] = [
     RUN,
     r.Entry(r.RunRecord("night", "b1", 1.5, 2), OWNER),
@@ -76,7 +76,7 @@ SAMPLES: list[Stored] = [
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
     r.Swept(12.5, 11.5),
-    r.WorkerRecord(OWNER, "host:1", {"billing": 2}),
+    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, {"billing": 77}),
     r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),
 ]
 

@@ -204,7 +204,7 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
         tenure_fake.clock.advance(LATE_S - 1)
         assert problem_ids(tenure_fake) == []
         tenure_fake.clock.advance(2)
-        assert "started" in lasting(tenure_fake, tenure_fake.clock.advance, "job:overdue")
+        assert "start" in lasting(tenure_fake, tenure_fake.clock.advance, "job:overdue")
         driver.advance(0)
         assert problem_ids(tenure_fake) == []
 
@@ -295,3 +295,16 @@ def test_waiting_for_the_run_that_has_a_resource_is_no_problem(tenure_local: ten
         eventually(lambda: tenure_local.jobs.state("second").workers, PATIENCE_S)
         assert ids_after(tenure_local, 2 * LATE_S) == []
         assert ids_after(tenure_local, 2 * LONG_WITHOUT_HISTORY_S) == ["first:too_long"]
+
+
+def test_backlog_is_a_problem_only_when_it_stands_still_or_takes_very_long(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, str)
+    with JobDriver(job):
+        job.submit("last")
+        tenure_fake.clock.advance(2 * LATE_S)
+        assert problem_ids(tenure_fake) == ["job:overdue"]
+        job.run("a")
+        assert problem_ids(tenure_fake) == []
+        tenure_fake.clock.advance(health.BACKLOG_S)
+        job.run("b")
+        assert "not keeping up" in tenure_fake.jobs.problems()[0].message

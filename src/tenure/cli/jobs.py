@@ -63,6 +63,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--since",
         {"metavar": "TIME", "help": "when the backup was taken, such as 2026-01-01T02:00:00Z (default: unknown)"},
     ),
+    "--force": _flag("--force", "start another run although a loop is half finished, which repeats its items"),
     "--copy": _flag("--copy", "the original is still in use, so open runs wait here until you retry or cancel them"),
 }
 
@@ -123,16 +124,20 @@ def _jobs_table(jobs: Sequence[JobState]) -> str:
 
 
 def _job_row(job: JobState) -> tuple[object, ...]:
-    last = f"{moment(job.runs[0].due)} {job.runs[0].outcome}" if job.runs else None
+    last = f"{moment(job.runs[0].due)} {_outcome(job.runs[0])}" if job.runs else None
     counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
     after = next((run.after for run in job.open if run.after is not None), None)
     next_run = "paused" if job.paused else moment(job.next_run)
     return job.name, job.kind, job.times, next_run, last, len(job.workers) or None, counts, after, job.error
 
 
+def _outcome(run: ScheduledRun) -> str:
+    return f"{run.outcome}, {run.items_split} split off" if run.items_split else run.outcome
+
+
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
     took = duration((run.ended - run.began).total_seconds()) if run.ended else None
-    return moment(run.due), moment(run.began), took, run.outcome, run.node_id, run.token
+    return moment(run.due), moment(run.began), took, _outcome(run), run.node_id, run.token
 
 
 def _describe_job(job: JobState) -> str:
@@ -270,10 +275,24 @@ def _retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
     ]
     for run in runs:
         jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
-        emit("" if args.json else printable(f"{run.id} will be retried") + "\n")
+        stays = run.state == "in_doubt" and not args.clear_suspect
+        note = ", but it stays in doubt unless its step can find out. See 'tenure jobs resolve'" if stays else ""
+        emit("" if args.json else printable(f"{run.id} will be retried{note}") + "\n")
     if args.json:
         emit_json({"retried": [run.id for run in runs]})
+    elif not runs:
+        emit("there are no such runs\n")
     return 0
+
+
+def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> None:
+    stopped = [run for run in coordinator.jobs.state(args.job).open if run.after is not None and run.state != "running"]
+    if stopped and not args.force:
+        raise UsageError(
+            f"run {stopped[0].id} has stopped after item {stopped[0].after}, and a new run would repeat its items with new keys",
+            "use 'resume' or 'retry' to finish that run, or pass --force",
+        )
+    coordinator.jobs.run_now(args.job)
 
 
 def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
@@ -380,12 +399,12 @@ ACTIONS = {
         _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
     "run": _action(
-        "JOB",
+        "JOB --force",
         "run a scheduled job now",
         "Request an extra run of a scheduled job, even during a pause. It repeats all effects with new idempotency keys. "
         "To finish a run that has failed, use 'retry' instead.",
         "run billing",
-        _then_show(lambda coordinator, args: coordinator.jobs.run_now(args.job)),
+        _then_show(_run_now),
     ),
     "dismiss": _action(
         "JOB",

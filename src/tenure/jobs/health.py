@@ -21,6 +21,8 @@ PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 
 # Work may wait this long, which is enough for a failover.
 LATE_S: Final = 30.0
+# While the workers make progress, a backlog may take this long.
+BACKLOG_S: Final = 10 * 60.0
 # A run that has been failing for this long is a problem, although it is still being retried.
 RETRYING_S: Final = 60.0
 # A run takes too long if it makes no progress for this multiple of the longest recent run, but at least for a minute.
@@ -149,12 +151,16 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         # Work may wait for the run that had the job's resources at the time. If that one hangs, it is reported itself.
         return now - since > patience_s and not any(began <= since + LATE_S for began in job.resources_taken_at)
 
+    progress = [*(run.ended for run in job.history.runs), *(run.updated for run in job.open if run.owner is not None)]
+    advancing = now - max(progress, default=0.0) <= LATE_S
+    queue_s = BACKLOG_S if advancing else LATE_S
     if late := sorted(
-        (run for run in _unpaused(job) if is_late(_ready_since(job, run), LATE_S)),
+        (run for run in _unpaused(job) if is_late(_ready_since(job, run), queue_s)),
         key=lambda run: _ready_since(job, run),
     ):
         since = _ready_since(job, late[0])
-        message = f"{_runs(late, 'is ready', 'are ready')}, but no worker has started it for {now - since:.0f} s."
+        why = "its workers are not keeping up" if advancing else "no worker is starting runs"
+        message = f"{_runs(late, 'is ready', 'are ready')}, but {why}. The oldest has waited for {now - since:.0f} s."
         yield Diagnosis("overdue", since, message, len(late), late[0])
     # The next run cannot begin before the current one has ended, and that may usually take a while.
     running = any(run.owner is not None for run in job.open)

@@ -368,6 +368,7 @@ class Summary(Part):
     token: int = 0
     items: int = 0
     error: str | None = None
+    items_split: int = 0
     traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
@@ -419,11 +420,15 @@ class Swept(Stored):
 
 @dataclass
 class WorkerRecord(Stored):
-    """Which jobs a worker serves, with their versions. It counts only while the worker's lease lasts."""
+    """Which jobs a worker serves, with their versions. It counts only while the worker's lease lasts.
+
+    ``fingerprints`` has a hash of each job's registration. It keeps the jobs that are closing, whose runs may still be executing.
+    """
 
     lease: Owner
     node_id: str
     jobs: dict[str, int] = field(default_factory=dict)
+    fingerprints: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass

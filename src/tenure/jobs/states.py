@@ -269,6 +269,7 @@ def summary(run: RunRecord) -> Summary:
         run.token,
         run.items,
         run.error,
+        run.items_split,
         traceback=run.traceback,
     )
 

@@ -95,6 +95,7 @@ class ScheduledRun:
             run has died, and no other worker has recorded that yet.
         node_id, token: who made its last attempt, and with which token.
         error: why it failed. A job remembers that for its ten most recent failures.
+        items_split: how many items of a finished loop were split off. They may still be open, or have failed.
     """
 
     due: datetime
@@ -104,6 +105,7 @@ class ScheduledRun:
     node_id: str
     token: int
     error: str | None = None
+    items_split: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,4 +382,4 @@ def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
         if each.due_ms is not None:
             outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
             times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
-            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error)
+            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error, each.items_split)

@@ -20,6 +20,8 @@ RETRY_S: Final = 15.0
 # On a backend with little room, a job keeps the details of so many finished runs. The older ones go to the archive.
 DETAILS_KEPT: Final = 1000
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
+# Above this share of the room, every job is swept early, because new runs will soon be refused.
+CROWDED_AT: Final = 0.5
 # A loop's items are certainly in a listing that begins this long after the loop has ended.
 SETTLED_S: Final = 5.0
 
@@ -77,19 +79,23 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
     began = storage.earliest()
     before = began - job.retention
     found = await _survey(job, storage, before)
-    # An item's run is deleted only after its loop's: see ``_verify_origin``.
     loops = set(found.loops)
-    for run, archives in sorted(found.unwanted, key=lambda each: each[0].parent is not None):
-        if job.stopping.is_set():
+
+    async def delete(unwanted: tuple[RunRecord, bool]) -> None:
+        run, archives = unwanted
+        unsettled = run.items_split and (run.instance in found.open_instances or (run.ended or 0) > began - SETTLED_S)
+        if job.stopping.is_set() or unsettled or (run.parent is not None and run.instance in loops):
             return
-        assert run.ended is not None
-        unsettled = run.items_split and (run.instance in found.open_instances or run.ended > began - SETTLED_S)
-        if unsettled or (run.parent is not None and run.instance in loops):
-            continue
         if archives:
             await storage.archive(run)
         if await storage.discard(run) and run.parent is None:
             loops.discard(run.instance)
+
+    # An item's run is deleted only after its loop's: see ``_verify_origin``.
+    await storage.for_each([each for each in found.unwanted if each[0].parent is None], delete)
+    await storage.for_each([each for each in found.unwanted if each[0].parent is not None], delete)
+    if job.stopping.is_set():
+        return
     await _repair_entries(job, storage, found.entries)
     await storage.expire_resolutions(job.name, before, found.open_instances)
     for duplicate in await storage.duplicates(job.name):

@@ -160,7 +160,10 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, RunReco
     """Return the cursor as it was read, with the next run. If there is none, the cursor has been moved past the skipped times."""
     while True:
         cursor, decision, run = await _decide(job, waiting_since_ms)
-        if run is not None or (cursor.revision and not decision.skipped) or await _advance(job, cursor, decision, None):
+        assert job.plan is not None
+        # Another release may have stored the next time of its own schedule.
+        current = cursor.revision and not decision.skipped and cursor.next_ms == job.plan.after(cursor.last_ms)
+        if run is not None or current or await _advance(job, cursor, decision, None):
             return cursor, run
 
 

@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from tenure.core.backend import Backend, Page, Write
@@ -31,6 +31,7 @@ Persistence = Callable[[], bool]
 
 # A smaller difference between this machine's clock and the server's is ignored.
 SKEW_IGNORED_S: Final = 2.0
+LANES: Final = 16
 RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 
 
@@ -74,6 +75,21 @@ class Access:
             threading.Event().wait(seconds)
         else:
             await asyncio.sleep(seconds)
+
+    async def for_each(self, items: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+        """Work on a few items concurrently, or on one after the other with a blocking coordinator."""
+        remaining = iter(items)
+
+        async def lane() -> None:
+            for item in remaining:
+                await work(item)
+
+        if self.blocks:
+            await lane()
+            return
+        for result in await asyncio.gather(*(lane() for _ in items[:LANES]), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
 
     # Leases.
 

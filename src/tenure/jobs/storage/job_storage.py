@@ -79,6 +79,7 @@ class Shared:
     room_used: float = 0.0
     written_since_check: int = 0
     notify_key: int = 0
+    complained_at: dict[str, float] = field(default_factory=dict)
     unrecorded: defaultdict[str, deque[Summary]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
     )
@@ -203,13 +204,16 @@ class JobStorage(Access):
         shared.written_since_check += size
         stale = now - shared.room_checked_at >= ROOM_CHECK_S or shared.written_since_check >= ROOM_CHECK_BYTES
         if stale or shared.room_used > FULL_AT:
-            shared.room_used = await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
+            shared.room_used = await self.room_used()
             shared.room_checked_at, shared.written_since_check = now, 0
         if shared.room_used > FULL_AT:
             raise Unavailable(
                 f"the run was not submitted, because {shared.room_used:.0%} of the Raft group's room for records is in use",
                 "the rest is reserved so that open runs can finish; submit again when the backlog has shrunk",
             )
+
+    async def room_used(self) -> float:
+        return await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
 
     # Entries.
 
@@ -226,9 +230,12 @@ class JobStorage(Access):
         try:
             await self.save(run, persist, ready_message(run) if notify else None)
         except VersionConflictError:
-            with contextlib.suppress(CoordinationError):
-                await self._delete(run.entry)
-            raise
+            # If the write was repeated, its first try may have arrived, and a worker may have claimed the run since.
+            found = None if persist is None else await self.peek(run.job, slot(run.id))
+            if found is None or found.entry != run.entry:
+                with contextlib.suppress(CoordinationError):
+                    await self._delete(run.entry)
+                raise
         if self.monotonic() - began > SLOW_WRITER_S:
             await self.write_entry(run, persist)
 

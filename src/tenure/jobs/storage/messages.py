@@ -6,7 +6,7 @@ import contextlib
 from typing import Literal, NamedTuple, get_args
 
 from tenure.jobs.records import RunRecord
-from tenure.jobs.storage.keys import is_queued, slot
+from tenure.jobs.storage.keys import EntryKey, is_queued, slot
 
 Kind = Literal["ready", "cancel", "control", "workers", "died"]
 
@@ -23,6 +23,11 @@ class Ready(NamedTuple):
     due: float
     bypassed_pause: int | None
     announced: bool = False
+
+    @property
+    def queued_at(self) -> float:
+        parts = EntryKey.of(self.entry)
+        return parts.time if parts else 0.0
 
     @classmethod
     def of(cls, entry: str, run: RunRecord) -> Ready:

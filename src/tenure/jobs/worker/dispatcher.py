@@ -43,8 +43,9 @@ PROMOTE_S: Final = 50.0
 # A run that is still executing after this long is marked in its entry.
 MARK_AFTER_S: Final = 1.0
 HISTORY_S: Final = 2.0
-# While one job has a backlog, a poll lists the queues of so many other jobs.
+# While one job has a backlog, a poll lists the queues of so many other jobs, or more if there are no notifications.
 JOBS_PER_POLL: Final = 4
+JOBS_PER_DEAF_POLL: Final = 20
 # A burst of notifications through ``records.watch`` may have overwritten one of them.
 BURST_S: Final = 0.25
 SKEW_WARNED_S: Final = 30.0
@@ -101,6 +102,8 @@ class JobDispatcher:
         self._session: _Session | None = None
         # When each claim's entry is to be marked, and whether ``began`` has entered it in ``executing``.
         self._claims: dict[Claim, tuple[float, bool]] = {}
+        # The jobs that the next poll must list even beside another job's backlog.
+        self._unlisted: set[str] = set()
         self._abandoned: list[Claim] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._background: dict[str, tuple[object, asyncio.Task[Any]]] = {}
@@ -206,6 +209,10 @@ class JobDispatcher:
     def _watches(self) -> bool:
         return not self.backend.carries_messages and self.backend.promises.watches
 
+    @property
+    def _hears(self) -> bool:
+        return self.backend.hears_others() or self._watches
+
     async def _watch_messages(self, after: int) -> None:
         async with self._coordinator.records.watch(NOTIFY) as watch:
             async for _, record in watch:
@@ -237,12 +244,14 @@ class JobDispatcher:
         elif message.kind == "workers":
             self._soon("roster")
 
-    def _workers_changed(self, jobs_left: set[str]) -> None:
+    def _workers_changed(self, left: dict[str, set[int]]) -> None:
+        """``left`` has the jobs that have lost a worker, with the fingerprints of their definitions there."""
         for served in self._served:
-            if served.job.name in jobs_left:
+            if (fingerprints := left.get(served.job.name)) is not None:
                 served.reconsider()
-                if served.registered and served.job.plan is not None:
-                    # It may have had another schedule.
+                self._unlisted.add(served.job.name)
+                if served.registered and fingerprints - {served.fingerprint}:
+                    # The list of jobs may still show the other release's schedule.
                     served.registered = False
         self._soon("queue")
 
@@ -321,7 +330,7 @@ class JobDispatcher:
     async def _round(self) -> None:
         session = self.worker or await self._new_session()
         self._check_clocks()
-        hears = self.backend.hears_others() or self._watches
+        hears = self._hears
         poll_s = POLL_S if hears else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
         session.controls_age_s = 2 * poll_s if hears else poll_s
         await self.storage.refresh_controls(0.9 * poll_s)
@@ -417,6 +426,7 @@ class JobDispatcher:
         await register(job, self.storage, first=first)
         served.sweep_at = await sweep.next_turn(job, self.storage)
         served.registered = True
+        self._unlisted.add(job.name)
         if first and not job.accept_lost_writes and not job.single_attempt:
             promises = self.backend.promises
             if promises.records == "may_lose_writes":
@@ -433,7 +443,8 @@ class JobDispatcher:
             if served.registered is not None and not served.stopping:
                 jobs[served.job.name] = max(served.job.version, jobs.get(served.job.name, 0))
         if jobs != session.record.jobs or not session.record.revision:
-            record = replace(session.record, jobs=jobs)
+            own = {served.job.name: served.fingerprint for served in self._served}
+            record = replace(session.record, jobs=jobs, fingerprints={**session.record.fingerprints, **own})
             await self.storage.advertise(record)
             session.record = record
 
@@ -463,8 +474,11 @@ class JobDispatcher:
                 served.finder.end_listing(listing, storage.now(), complete=True)
             else:
                 others.append(served)
-        for served in sorted(others, key=lambda each: each.finder.listed_at)[:JOBS_PER_POLL]:
-            served.list_now()
+        urgent, self._unlisted = self._unlisted, set()
+        quota = JOBS_PER_POLL if self._hears else JOBS_PER_DEAF_POLL
+        for place, served in enumerate(sorted(others, key=lambda each: each.finder.listed_at)):
+            if place < quota or served.job.name in urgent:
+                served.list_now()
         for served in self._served:
             served.dispatch()
 
@@ -482,7 +496,7 @@ class JobDispatcher:
                     self.done_with(*key)
             else:
                 # The claim has ended with its lease, but this worker passed the run over while it was still executing it.
-                self._workers_changed({claim.run.job})
+                self._workers_changed({claim.run.job: set()})
             self._abandoned.remove(claim)
 
     async def _clear(self, claim: Claim) -> None:
@@ -515,6 +529,9 @@ class JobDispatcher:
 
     async def _start_promoting(self) -> None:
         self._keep_running("promote", True, lambda: sweep.promote(self.storage))
+        if self.backend.limits_records and await self.storage.room_used() > sweep.CROWDED_AT:
+            for served in self._served:
+                served.attempts = sweep.ARCHIVE_AFTER_ATTEMPTS
 
     def _start_sweep(self) -> None:
         now = self.storage.earliest()

@@ -83,21 +83,23 @@ class Finder:
     def notified(self, run: Ready, now: float) -> None:
         rank = self._rank(run)
         if rank == 0 and len(self._own) < OWN_MAX and (self._complete or run.due > now):
-            self._add(run, now, max(run.due, now))
+            self._add(run, now, now)
         elif rank is not None:
             # Older runs are still in the store, or it is another worker's turn.
-            self._list_after(max(run.due, now), rank)
+            self._list_after(run, max(run.due, now), rank)
 
     def put_back(self, run: Ready, now: float) -> None:
-        self._add(run, now, run.due)
+        self._add(run, now, now)
 
-    def _add(self, run: Ready, now: float, due: float) -> None:
+    def _add(self, run: Ready, added: float, now: float) -> None:
+        """A retry takes its place in the queue when it is due. A ready run has had its place since it was submitted."""
         if run.entry not in self._own:
-            self._own[run.entry] = (run, now)
-            heapq.heappush(self._order, (due, run.entry))
+            self._own[run.entry] = (run, added)
+            heapq.heappush(self._order, (run.due or min(run.queued_at, now), run.entry))
 
-    def _list_after(self, ready_since: float, rank: int) -> None:
-        if rank <= STEALERS:
+    def _list_after(self, run: Ready, ready_since: float, rank: int) -> None:
+        # Another worker's retry can wait for the next poll. During an outage of a service there are very many of them.
+        if rank <= (0 if run.due else STEALERS):
             self.list_at = min(self.list_at, ready_since + rank * STEAL_AFTER_S)
 
     def take(self, now: float) -> Ready | None:
@@ -156,14 +158,14 @@ class Finder:
         stalled = self._stalled(listing, now)
         for run in [*listing.own, *(run for rank, run, _ in listing.others if rank in stalled)]:
             if not self._is_settled(run, listing.began):
-                self._add(run, -math.inf, run.due)
+                self._add(run, -math.inf, now)
         for run, added in kept:
-            self._add(run, added, max(run.due, min(added, now)))
+            self._add(run, added, now)
         for rank, run, ready_since in listing.others:
             if rank not in stalled and ready_since + min(rank, STEALERS) * STEAL_AFTER_S <= now:
                 self._others.append(run)
             elif rank not in stalled:
-                self._list_after(ready_since, rank)
+                self._list_after(run, ready_since, rank)
         random = self._random
         self._others.sort(key=(lambda run: run.entry) if random is None else (lambda run: random()), reverse=True)
         if not complete and not self._others and not listing.own:

@@ -23,13 +23,13 @@ class Roster:
     """Only ``is_alive`` may be called from other threads.
 
     Args:
-        changed: called when workers have come or gone, with the jobs of those that have gone.
+        changed: called when workers have come or gone, with the jobs that have lost a worker and their fingerprints there.
 
     Attributes:
         own: the name of this worker's lease.
     """
 
-    def __init__(self, storage: JobStorage, changed: Callable[[set[str]], object]) -> None:
+    def __init__(self, storage: JobStorage, changed: Callable[[dict[str, set[int]]], object]) -> None:
         self._storage, self._changed = storage, changed
         self._alive: dict[str, WorkerRecord] = {}
         self._dead: OrderedDict[str, None] = OrderedDict()
@@ -64,9 +64,13 @@ class Roster:
                 await self._bury(name)
         alive = {name: worker for name, worker in records.items() if name in live and name not in self._dead}
         if alive != self._alive:
-            gone = {job for name in self._alive.keys() - alive.keys() for job in self._alive[name].jobs}
+            left: dict[str, set[int]] = {}
+            for name, worker in {**self._alive, **alive}.items():
+                for job, fingerprint in worker.fingerprints.items():
+                    if name not in alive or (job not in worker.jobs and worker != self._alive.get(name)):
+                        left.setdefault(job, set()).add(fingerprint)
             self._alive, self._lines = alive, {}
-            self._changed(gone)
+            self._changed(left)
         return self.own in records
 
     async def watch(self, name: str) -> None:
@@ -88,4 +92,4 @@ class Roster:
                 self._dead.popitem(last=False)
             worker = self._alive.get(name)
             self._alive, self._lines = {each: found for each, found in self._alive.items() if each != name}, {}
-            self._changed(set(worker.jobs) if worker else set())
+            self._changed({job: {each} for job, each in worker.fingerprints.items()} if worker else {})

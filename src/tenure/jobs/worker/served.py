@@ -5,12 +5,14 @@ from __future__ import annotations
 import concurrent.futures
 import logging
 import math
+import zlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.env import Timer
 from tenure.jobs.claim import Worker
+from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, work_on
 from tenure.jobs.records import Control, Owner
@@ -31,6 +33,7 @@ PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 # A listing does not go on to runs that are due later than this.
 LOOK_AHEAD_S: Final = 30.0
+COMPLAIN_EVERY_S: Final = 10.0
 
 
 class Runner(Protocol):
@@ -80,6 +83,7 @@ class Served:
         self._post = job.storage.backend.loop.post
         self.gone: concurrent.futures.Future[None] = concurrent.futures.Future()
         self.registered: bool | None = None
+        self.fingerprint = zlib.crc32(encode(job.registration))
         self.sweep_at = math.inf
         self.busy = 0
         self.attempts = 0
@@ -299,7 +303,11 @@ def _longer(pause_s: float) -> float:
 
 
 def complain(storage: JobStorage, name: str, error: Exception) -> None:
-    if not storage.coordinator.closed:
+    if storage.coordinator.closed:
+        return
+    complained_at, now = storage.shared.complained_at, storage.monotonic()
+    if now - complained_at.get(name, -math.inf) >= COMPLAIN_EVERY_S:
+        complained_at[name] = now
         log.warning(
             "job.retry name=%s error=%s", name, error, exc_info=None if isinstance(error, CoordinationError) else error
         )

@@ -1,0 +1,102 @@
+"""Which run a worker takes next, and what it does when other workers come and go."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.core.limits import FIRST_PAGE
+from tenure.jobs.records import Entry, RunRecord
+from tenure.jobs.storage.access import Access
+from tenure.jobs.worker import dispatcher
+from tenure.jobs.worker.finder import Finder
+from tenure.testing import FakeCoordinator, JobDriver, eventually
+from tests.jobs.support_jobs import entries
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.fixture
+def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    for constant in ("POLL_S", "ROSTER_S"):
+        monkeypatch.setattr(dispatcher, constant, 3600.0)
+
+
+def test_due_retry_goes_before_runs_that_were_submitted_after_it() -> None:
+    def entry(id: str, at: int, **fields: Any) -> Entry:
+        return Entry(RunRecord(id, id, at, 1, **fields), key=f"job/queue/job/{at * 10**6:017d}.0.a")
+
+    finder = Finder(lambda run: 0, lambda run, owner: False, None)
+    listing = finder.begin_listing(100)
+    finder.sift(listing, [entry("early", 10), entry("retry", 20, state="waiting", wake_at=20), entry("late", 30)])
+    finder.end_listing(listing, 100, complete=True)
+    assert [run.slot for run in iter(lambda: finder.take(100), None)] == ["early", "retry", "late"]
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_backlog_of_one_job_does_not_hide_the_runs_of_many_others(tenure_local: tenure.Coordinator) -> None:
+    done: list[str] = []
+    for number in range(FIRST_PAGE + 1):
+        tenure.job(tenure_local, "a")(print).submit(str(number))
+    jobs = [tenure.job(tenure_local, f"b{number}")(lambda run: done.append(run.id)) for number in range(20)]
+    for job in jobs:
+        job.submit(job.name)
+    try:
+        for job in jobs:
+            job.start()
+        eventually(lambda: len(done) == len(jobs), 20)
+    finally:
+        for job in jobs:
+            job.close()
+
+
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.parametrize("old_cron", ["@daily", None])
+def test_schedule_of_a_release_that_has_stopped_leaves_the_list(tmp_path: Any, old_cron: str | None) -> None:
+    url = f"memory://{tmp_path.name}"
+    with tenure.connect(url) as first, tenure.connect(url) as second, tenure.job(first, "job", cron="@yearly")(print):
+        eventually(lambda: first.jobs.state("job").workers, 20)
+        expected = first.jobs.state("job").next_run
+        # The old release has another job, so its worker outlives this one, as it does while it drains.
+        with tenure.job(second, "other")(print):
+            with tenure.job(second, "job", cron=old_cron)(print):
+                eventually(lambda: len(first.jobs.state("job").workers) == 2, 20)
+                assert first.jobs.state("job").times != "@yearly UTC"
+            eventually(lambda: first.jobs.state("job").times == "@yearly UTC", 20)
+            eventually(lambda: first.jobs.state("job").next_run == expected, 20)
+
+
+def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real, entered, may_end = Access._write, threading.Event(), threading.Event()
+
+    def function(run: Any) -> None:
+        if run.attempt == 1:
+            raise ValueError
+        entered.set()
+        may_end.wait()
+
+    job = tenure.job(tenure_fake, "job", backoff=(0, 0))(function)
+
+    async def write(self: Access, write: Write) -> Any:
+        written = await real(self, write)
+        if write.key.startswith(b"job/run/") and b'"state":"waiting"' in (write.value or b"") and not entered.is_set():
+            thread.start()
+            assert entered.wait(20)
+            raise tenure.Indeterminate("no answer")
+        return written
+
+    monkeypatch.setattr(Access, "_write", write)
+    with JobDriver(job) as successor:
+        thread = threading.Thread(target=successor.advance, args=(0,))
+        try:
+            assert job.run("a").state == "running"
+            assert len(entries(tenure_fake)) == 1
+        finally:
+            may_end.set()
+            thread.join()
