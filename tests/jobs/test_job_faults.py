@@ -430,6 +430,15 @@ def test_step_without_keys_is_refused_on_a_store_that_may_lose_writes(monkeypatc
         assert accepts.run("c").state == "done"
 
 
+def test_step_without_keys_is_retried_while_a_durable_store_may_lose_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    with plain() as coordinator:
+        assert stepping(coordinator, str).run("a").state == "done"
+        with monkeypatch.context() as patch:
+            patch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
+            assert stepping(coordinator, kill).run("b").state == "waiting"
+        assert stepping(coordinator, str).run("b").state == "done"
+
+
 def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job", each=pages([1]), **QUICK, retention=100)(
         lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)

@@ -163,13 +163,20 @@ class Steps:
         except UsageError as error:
             raise rejection(f"step {name!r}: {error}") from None
         if not ttl and not job.accept_lost_writes:
-            promises = job.storage.coordinator.promises
-            if promises.records == "may_lose_writes":
-                hint = (
-                    "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
-                )
-                raise rejection(f"step {name!r} could happen twice, because {promises.store} may lose writes: {hint}")
+            self._require_durability(name)
         return _Terms(name, do, ttl, lookup, patience)
+
+    def _require_durability(self, name: str) -> None:
+        claim, storage = self.claim, self.claim.storage
+        if not storage.may_lose_writes():
+            return
+        store = storage.backend.promises.store
+        hint = "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
+        why = f"step {name!r} could happen twice, because {store} may lose writes: {hint}"
+        if not storage.shared.was_durable:
+            raise claim.rejection(why)
+        # This may pass, as when a new standby has been attached but is not synchronous yet.
+        raise EndAttempt(states.attempt_failed(claim.run, why, storage.now(), claim.job.retry, storage.random()))
 
     async def _finish(self, terms: _Terms) -> Step:
         step = self._admit(terms.name)

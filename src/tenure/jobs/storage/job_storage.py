@@ -78,6 +78,7 @@ class Shared:
     room_checked_at: float = -math.inf
     room_used: float = 0.0
     written_since_check: int = 0
+    was_durable: bool = False
     notify_key: int = 0
     complained_at: dict[str, float] = field(default_factory=dict)
     unrecorded: defaultdict[str, deque[Summary]] = field(
@@ -96,6 +97,12 @@ class JobStorage(Access):
     def shared(self) -> Shared:
         backend = self.backend
         return _shared.get(backend) or _shared.setdefault(backend, Shared())
+
+    def may_lose_writes(self) -> bool:
+        """What the backend promises at the moment. ``Shared.was_durable`` remembers whether it has ever promised more."""
+        durable = self.backend.promises.records == "durable"
+        self.shared.was_durable |= durable
+        return not durable
 
     # Runs.
 

@@ -427,15 +427,13 @@ class JobDispatcher:
         served.sweep_at = await sweep.next_turn(job, self.storage)
         served.registered = True
         self._unlisted.add(job.name)
-        if first and not job.accept_lost_writes and not job.single_attempt:
-            promises = self.backend.promises
-            if promises.records == "may_lose_writes":
-                log.warning(
-                    "job.may_lose_writes name=%s store=%s hint=steps without key_ttl will be refused unless the job has "
-                    "accept_lost_writes=True",
-                    job.name,
-                    promises.store,
-                )
+        if first and not job.accept_lost_writes and not job.single_attempt and self.storage.may_lose_writes():
+            log.warning(
+                "job.may_lose_writes name=%s store=%s hint=steps without key_ttl will be refused unless the job has "
+                "accept_lost_writes=True",
+                job.name,
+                self.backend.promises.store,
+            )
 
     async def _advertise(self, session: _Session) -> None:
         jobs: dict[str, int] = {}
