@@ -10,12 +10,14 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.limits import FIRST_PAGE
-from tenure.jobs.records import Entry, RunRecord
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import Entry, Resolution, RunRecord
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
 from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.finder import Finder
 from tenure.testing import FakeCoordinator, JobDriver, eventually
-from tests.jobs.support_jobs import entries
+from tests.jobs.support_jobs import before_write, crash, entries, kill, pages
 
 pytestmark = pytest.mark.fast
 
@@ -100,3 +102,42 @@ def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
         finally:
             may_end.set()
             thread.join()
+
+
+def test_item_that_is_split_off_finds_the_result_that_its_worker_has_just_reported(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.step("mail", kill))
+    crash(job)
+    storage = JobStorage(tenure_fake)
+    loop = without_loop(storage.peek("job", "a"))
+    assert loop is not None
+    step = loop.current.steps["mail"]
+
+    def report() -> None:
+        without_loop(storage.resolve(loop, step.key, step.intents[0].token, Resolution(True, "worker", 0.0)))
+        without_loop(storage.wake_if_resolved("job", "a:1"))
+
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", report)
+    with JobDriver(job) as driver:
+        driver.advance(0)
+    assert list(tenure_fake.jobs.runs()) == []
+
+
+def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any) -> None:
+    url, scheduled = f"memory://{tmp_path.name}", []
+
+    def function(run: Any) -> None:
+        if run.due is None:
+            threading.Event().wait(0.05)
+            raise TimeoutError
+        scheduled.append(run.due)
+
+    def declare(coordinator: tenure.Coordinator) -> Any:
+        return tenure.job(coordinator, "job", every=0.2, backoff=(0, 0), max_attempts=10_000)(function)
+
+    with tenure.connect(url) as first, tenure.connect(url) as second, tenure.connect(url) as third:
+        for number in range(6):
+            declare(first).submit(str(number))
+        with declare(first), declare(second), declare(third):
+            eventually(lambda: len(scheduled) >= 10, 30)

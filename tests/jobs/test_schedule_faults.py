@@ -230,7 +230,7 @@ def test_emptied_store_costs_only_the_times_up_to_the_loss_and_that_is_a_problem
         tenure_fake.records.delete("job/cursor/job")
         tenure_fake.jobs.declare_restore()
         driver.advance(0)
-        assert (times.skipped(), problem_ids(tenure_fake)) == ([(2, 2, "lost_writes")], ["job:overdue"])
+        assert (times.skipped(), problem_ids(tenure_fake)) == ([(1, 2, "lost_writes")], ["job:overdue"])
         tenure_fake.records.delete("job/cursor/job")
         tenure_fake.jobs.declare_restore()
         # The next time passes during the grace period.

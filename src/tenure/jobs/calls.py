@@ -172,6 +172,9 @@ async def _create_split_run(claim: Claim) -> None:
             )
         # It belongs to an earlier loop with the same id.
         item.revision = found.revision if found else 0
+    if item.current.open_step():
+        # A resolution that arrived before the item had a run of its own could not wake it.
+        await storage.wake_if_resolved(run.job, item.id)
     run.split = None
 
 

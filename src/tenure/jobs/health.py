@@ -186,7 +186,10 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             if skip.first_ms == skip.last_ms
             else f"{run_id(skip.first_ms)} to {run_id(skip.last_ms)}"
         )
-        message = f"The store may have lost writes, so it skipped {times}. Check whether that ran, and if not, use 'tenure jobs run'."
+        message = (
+            f"The store may have lost writes, so {times} may not have run or finished. Check whether that work was done. "
+            "'tenure jobs run' makes a new run, with new keys."
+        )
         yield Diagnosis("overdue", skip.first_ms / 1000, message)
     if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > LATE_S:
         message = (

@@ -122,10 +122,12 @@ def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
     running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
     start_ms = ms_of(storage.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
-    # Another worker may have run later times. A schedule can go back only if it knows of a loss, whose times it then skips.
-    if job.single_attempt and not any(ms_of(loss.until) >= seen_ms for loss in losses):
-        return Cursor(start_ms)
-    return Cursor(min(seen_ms, start_ms))
+    if job.plan is None or job.cursor_ms is None or not any(ms_of(loss.until) >= seen_ms for loss in losses):
+        # Another worker may have run later times, and without a known loss a schedule would not skip them.
+        return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms))
+    # The record of the last run is gone too, so nobody knows whether that run has finished.
+    unknown = [Skip(seen_ms, seen_ms, "lost_writes")] if job.plan.newest(seen_ms) == seen_ms else []
+    return Cursor(min(seen_ms, start_ms), skipped=unknown)
 
 
 def _saw(job: Definition, cursor: Cursor) -> None:
@@ -209,7 +211,7 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
             return await attempt(job, worker, previous, resources)
         if refusal is None or refusal.owner is not None:
             # It has let its items go first, or its worker's lease has not ended yet.
-            return Disposition("blocked")
+            return Disposition("not_now")
         if previous.unverified:
             # Only the newest run can be verified.
             previous.unverified = False

@@ -95,6 +95,8 @@ class Served:
         self._tick_at = math.inf if job.plan is None else 0.0
         self._tick_pause_s = 0.0
         self._ticked_last = False
+        # A due time keeps its turn until it gets the job's name. Otherwise the queued runs of several workers could starve it.
+        self._tick_blocked = False
         self._waiting_since_ms = 0
 
     def attach(self, host: Host) -> None:
@@ -176,7 +178,7 @@ class Served:
                 return
             if self.finder.list_at <= storage.now():
                 self.list_now()
-            next_run_s = math.inf if self._listing else self.finder.next_at - storage.now()
+            next_run_s = math.inf if self._listing or self._tick_blocked else self.finder.next_at - storage.now()
             pause_s = min(next_run_s, self._tick_at - storage.earliest())
         if pause_s < math.inf:
             self._timer = storage.backend.loop.call_later(max(0.001, pause_s), self.dispatch)
@@ -184,7 +186,7 @@ class Served:
     def _start_one(self, worker: Worker) -> bool:
         """Ticks and queued runs take turns, so neither can starve the other."""
         ticks = self._tick_at <= self.host.storage.earliest()
-        run = None if ticks and not self._ticked_last else self._take()
+        run = None if self._tick_blocked or (ticks and not self._ticked_last) else self._take()
         if run is not None:
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
             self._execute(
@@ -253,6 +255,7 @@ class Served:
         plan, storage = self.job.plan, self.host.storage
         assert plan is not None
         now = storage.earliest()
+        self._tick_blocked = result is not None and result.outcome.kind == "blocked"
         if result is None or result.outcome.kind in ("attempted", "blocked"):
             self._waiting_since_ms = ms_of(now)
         if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):
