@@ -94,8 +94,9 @@ def test_a_restored_group_grants_nothing_while_holders_from_before_may_run(tmp_p
         assert len({each["cluster_id"] for each in made} | {saved["cluster_id"]}) == 2
         assert made[0]["wait"] == LEASE_S
         # A holder from after the backup, as long-lived as any that the old group could have left.
-        group.start()
+        # The group may form, and begin its wait, before ``start`` returns.
         begun = time.monotonic()
+        group.start()
         group.wait_ready()
         with tenure.connect(group.endpoints) as after:
             eventually(lambda: after.status().cluster_id == made[0]["cluster_id"], 20.0, "the group has its id")

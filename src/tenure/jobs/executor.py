@@ -25,8 +25,6 @@ log = logging.getLogger(__name__)
 # How long a worker waits in line for a run's leases before it looks for other work.
 LEASE_WAIT_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
-# From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
-BACK_OFF_AFTER_DEATHS: Final = 3
 COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
 
 
@@ -158,7 +156,8 @@ async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Se
 async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Disposition:
     job, run, storage = claim.job, claim.run, claim.storage
     took_over = run.state == "running"
-    backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
+    # A run that has lost its worker for half of its attempts waits for its backoff. That separates it from a run which kills workers.
+    backs_off = took_over and not _is_loop(job, run) and run.current.attempts > job.retry.max_attempts / 2
     lost_attempt = states.is_exhausted(run, job.retry) or (backs_off and job.retry.first > 0)
     try:
         await claim.begin(counts=not lost_attempt)
