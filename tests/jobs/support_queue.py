@@ -74,7 +74,10 @@ def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
         with NodeGroup(folder, size=1) as group:
             yield lambda: group.endpoints
     else:
-        with (Postgres() if kind == "postgresql" else Redis()).running() as server:
+        server = Postgres() if kind == "postgresql" else Redis()
+        # Fifty workers need two connections each.
+        server.command += ["-c", "max_connections=300"] * (kind == "postgresql")
+        with server.running():
             yield lambda: f"{server.url}?grace=0&namespace=n{next(_namespaces)}"
 
 

@@ -59,7 +59,6 @@ def one_step(coordinator: tenure.Coordinator, name: str, do: Callable[[str], obj
 @pytest.mark.shows("K18")
 def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, count: int, limit: int) -> None:
     called: queue.SimpleQueue[str] = queue.SimpleQueue()
-    # A PostgreSQL server allows 100 connections, and each worker needs two of them.
     with workers(target, count, lambda each: [one_step(each, name, called.put)]) as client:
         job, costs = one_step(client, name, print), []
         for number in range(9):
