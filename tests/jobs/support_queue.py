@@ -75,8 +75,8 @@ def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
             yield lambda: group.endpoints
     else:
         server = Postgres() if kind == "postgresql" else Redis()
-        # Fifty workers need two connections each.
-        server.command += ["-c", "max_connections=300"] * (kind == "postgresql")
+        # Fifty workers need two connections each. Otherwise the budgets are for the default settings.
+        server.command += ["-c", "max_connections=300", "-c", "fsync=on"] * (kind == "postgresql")
         with server.running():
             yield lambda: f"{server.url}?grace=0&namespace=n{next(_namespaces)}"
 

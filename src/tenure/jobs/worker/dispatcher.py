@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 POLL_S: Final = 5.0
 POLL_SHARE: Final = 0.2
 POLL_MIN_S: Final = 0.05
-ROSTER_S: Final = 10.0
+ROSTER_S: Final = 20.0
 RETRY_S: Final = 1.0
 # Runs that are due later move to the queue in time, because this is well below ``SOON_S``.
 PROMOTE_S: Final = 50.0
@@ -332,8 +332,9 @@ class JobDispatcher:
         self._check_clocks()
         hears = self._hears
         poll_s = POLL_S if hears else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
-        session.controls_age_s = 2 * poll_s if hears else poll_s
-        await self.storage.refresh_controls(0.9 * poll_s)
+        # While notifications work, the controls are read at every second poll, and executors need not read them at all.
+        session.controls_age_s = 3 * poll_s if hears else poll_s
+        await self.storage.refresh_controls((1.5 if hears else 0.9) * poll_s)
         await self._register()
         await self._advertise(session)
         if self._watches:
