@@ -71,7 +71,9 @@ SAMPLES: list[Stored] = [
     r.Entry(r.RunRecord("night", "b1", 1.5, 2), OWNER),
     r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
-    r.Registration("billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat", ["invoices"]),
+    r.Registration(
+        "billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat", ["invoices"], True
+    ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),

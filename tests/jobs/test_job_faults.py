@@ -18,6 +18,7 @@ from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.sweep import promote
+from tenure.jobs.storage import JobStorage
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (
@@ -437,6 +438,16 @@ def test_step_without_keys_is_retried_while_a_durable_store_may_lose_writes(monk
             patch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
             assert stepping(coordinator, kill).run("b").state == "waiting"
         assert stepping(coordinator, str).run("b").state == "done"
+
+
+def test_worker_that_starts_while_a_durable_store_may_lose_writes_retries_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    with FakeCoordinator() as coordinator:
+        JobDriver(stepping(coordinator, str)).__exit__(None, None, None)
+        # A new process knows only what the store has.
+        JobStorage(coordinator).shared.was_durable = False
+        monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
+        with JobDriver(tenure.job(coordinator, "job")(lambda run: run.step("mail", kill))) as driver:
+            assert driver.run("a").state == "waiting"
 
 
 def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:

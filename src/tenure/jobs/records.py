@@ -270,6 +270,7 @@ class Registration(Stored):
     Attributes:
         times: the schedule, for people. The entries of other schedulers have neither ``every_ms`` nor ``cron``.
         owner: the name that another scheduler leads.
+        was_durable: a worker has found that the store loses no writes, so if it may lose them now, that is likely to pass.
     """
 
     name: str
@@ -282,6 +283,7 @@ class Registration(Stored):
     version: int | None = None
     owner: str | None = None
     resources: list[str] = field(default_factory=list)
+    was_durable: bool = False
 
 
 @dataclass

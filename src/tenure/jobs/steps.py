@@ -172,10 +172,11 @@ class Steps:
             return
         store = storage.backend.promises.store
         hint = "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
-        why = f"step {name!r} could happen twice, because {store} may lose writes: {hint}"
+        why = f"step {name!r} could happen twice, because {store} may lose writes"
         if not storage.shared.was_durable:
-            raise claim.rejection(why)
+            raise claim.rejection(f"{why}: {hint}")
         # This may pass, as when a new standby has been attached but is not synchronous yet.
+        why += " at the moment: see 'tenure doctor'. If that is permanent, set accept_lost_writes=True or pass key_ttl"
         raise EndAttempt(states.attempt_failed(claim.run, why, storage.now(), claim.job.retry, storage.random()))
 
     async def _finish(self, terms: _Terms) -> Step:

@@ -96,6 +96,8 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
     # Beside a later release, this one still works on the runs that it can read.
     with contextlib.suppress(NewerFormat):
         before = await storage.read(Registration, job.name)
+        storage.shared.was_durable |= before is not None and before.was_durable
+        wanted.was_durable = not storage.may_lose_writes() or storage.shared.was_durable
         while (plan := job.plan) is not None:
             # A Raft client knows the server's clock only after this.
             losses = await storage.losses()
