@@ -156,7 +156,7 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
     rolled_back = [
         run
         for run in doubts
-        if keys and run.doubt and run.doubt.step == "receipt" and "does not reach" in str(run.error)
+        if keys and run.doubt and run.doubt.step == "receipt" and "no longer reaches" in str(run.error)
     ]
     listed = {int(run.id.partition(":")[2]) for run in doubts if run not in rolled_back}
     found = count(

@@ -97,10 +97,11 @@ class Bench:
 
     def resumption(self, kills: int) -> float | None:
         """The median seconds from a worker's SIGKILL until its run starts on another. None if it does not do so promptly."""
-        number = -next(self._numbers)
-        victim = self._time_one(number)[1].pid
         seconds = []
         for _ in range(kills):
+            # Each kill has a run of its own, because a run that keeps losing its worker may be delayed on purpose.
+            number = -next(self._numbers)
+            victim = self._time_one(number)[1].pid
             # The other worker must be up, and the run must have become one that is in progress.
             self.latency(5)
             time.sleep(1.0)
@@ -109,6 +110,5 @@ class Bench:
             if (start := self._next_start(number.__eq__, RESUME_WITHIN_S)) is None:
                 return None
             seconds.append(start.at - killed)
-            victim = start.pid
             self._add_workers(1)
         return statistics.median(seconds)

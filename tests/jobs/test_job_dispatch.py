@@ -11,10 +11,12 @@ import tenure
 from tenure.core.backend import Write
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs import executor
+from tenure.jobs.executor import Disposition, work_on
 from tenure.jobs.records import Entry, Resolution, RunRecord
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
-from tenure.jobs.worker import dispatcher
+from tenure.jobs.worker import dispatcher, served
 from tenure.jobs.worker.finder import Finder
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import before_write, crash, entries, kill, pages
@@ -141,3 +143,63 @@ def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any
             declare(first).submit(str(number))
         with declare(first), declare(second), declare(third):
             eventually(lambda: len(scheduled) >= 10, 30)
+
+
+def test_schedule_does_not_starve_a_queued_run_while_another_job_keeps_taking_their_resource(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real, ticks, done = work_on, list[object](), threading.Event()
+    refused_after: set[int] = set()
+
+    async def blocked_once_after_each_tick(*args: Any, **options: Any) -> Disposition:
+        if len(ticks) in refused_after:
+            return await real(*args, **options)
+        refused_after.add(len(ticks))
+        threading.Event().wait(0.1)
+        return Disposition("blocked")
+
+    monkeypatch.setattr(served, "work_on", blocked_once_after_each_tick)
+    job = tenure.job(tenure_local, "job", every=0.1, resources=["invoices"])(
+        lambda run: ticks.append(run.due) if run.due else done.set()
+    )
+    job.submit("a")
+    with job:
+        assert done.wait(20)
+
+
+def test_run_that_has_lost_its_worker_three_times_waits_for_its_backoff(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job")(kill)
+    for _ in range(3):
+        crash(job)
+    assert job.run("a").state == "waiting"
+    tenure_fake.clock.advance(4)
+    assert tenure.job(tenure_fake, "job")(print).run("a").state == "done"
+
+
+@pytest.mark.parametrize("store", ["local", "memory"])
+def test_job_with_two_busy_resources_gets_its_turn_and_closes_while_it_waits(
+    tmp_path: Any, store: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(executor, "LEASE_WAIT_S", 0.01)
+    done = threading.Event()
+    with tenure.connect("local" if store == "local" else f"memory://{tmp_path.name}") as coordinator:
+        busy = [tenure.job(coordinator, name, resources=[name])(lambda run: done.wait(0.1)) for name in "ab"]
+        for job in busy:
+            for number in range(100):
+                job.submit(str(number))
+        left = list[int]()
+
+        def use_both(run: Any) -> None:
+            left.append(len(list(coordinator.jobs.runs("a"))))
+            done.set()
+
+        with busy[0], busy[1], tenure.job(coordinator, "both", resources=["a", "b"])(use_both) as both:
+            both.submit("first")
+            assert done.wait(20)
+            assert left[0] > 10, "it did not wait for the end of the backlog"
+            holder = coordinator.acquire("b", wait_time=20)
+            assert holder is not None
+            both.submit("second")
+            eventually(lambda: coordinator.state("b").waiters, 20)
+        holder.release()
+        assert coordinator.jobs.run("both", "second").state == "ready"

@@ -39,9 +39,11 @@ class Worker(Protocol):
 
     Attributes:
         controls_age_s: how old the operators' controls may be before an executor reads them again.
+        resource_wait_s: how long a run stays in line for resources that it shares with other jobs.
     """
 
     controls_age_s: float
+    resource_wait_s: float
 
     @property
     def lease(self) -> AnyLease: ...

@@ -13,7 +13,7 @@ from tenure.jobs import status, sweep
 from tenure.jobs.claim import Claim, owner_of
 from tenure.jobs.codec import NewerFormat, as_json, encode
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import attempt, holding, why_not
+from tenure.jobs.executor import LEASE_WAIT_S, attempt, holding, why_not
 from tenure.jobs.records import Owner, Registration, RunRecord
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import ID_MAX_CHARACTERS, run_lease_name, slot
@@ -28,6 +28,7 @@ class Caller:
     """The ``Worker`` for one attempt under a lease of its own, which advertises no job. The end of that lease clears the claim."""
 
     controls_age_s = CONTROLS_AGE_S
+    resource_wait_s = LEASE_WAIT_S
 
     def __init__(self, lease: AnyLease) -> None:
         self.lease = lease

@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 # How long a worker waits in line for a run's leases before it looks for other work.
 LEASE_WAIT_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
+# From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
+BACK_OFF_AFTER_DEATHS: Final = 3
 COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
 
 
@@ -51,7 +53,7 @@ async def has_ended(storage: JobStorage, owner: Owner) -> bool:
 @contextlib.asynccontextmanager
 async def holding(job: Definition, names: Sequence[str], wait_time: float) -> AsyncIterator[list[AnyLease] | None]:
     """Hold all of these names during the block. It gets None if one of them is taken."""
-    held = await job.storage.acquire_all(names, job.lease_time, wait_time)
+    held = await job.storage.acquire_all(names, job.lease_time, wait_time, lambda: not job.stopping.is_set())
     try:
         yield held
         for lease in reversed(held or ()):
@@ -78,7 +80,7 @@ async def work_on(
         return Disposition("taken" if await storage.drop_entry(entry, run) else "not_now")
     if (refusal := await why_not(job, worker, run, announced=announced)) is not None:
         return refusal
-    async with holding(job, job.resources, LEASE_WAIT_S) as resources:
+    async with holding(job, job.resources, worker.resource_wait_s if job.queues else LEASE_WAIT_S) as resources:
         return Disposition("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
@@ -156,8 +158,7 @@ async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Se
 async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Disposition:
     job, run, storage = claim.job, claim.run, claim.storage
     took_over = run.state == "running"
-    # A run that has lost its worker for half of its attempts waits for its backoff. That separates it from a run which kills workers.
-    backs_off = took_over and not _is_loop(job, run) and run.current.attempts > job.retry.max_attempts / 2
+    backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
     lost_attempt = states.is_exhausted(run, job.retry) or (backs_off and job.retry.first > 0)
     try:
         await claim.begin(counts=not lost_attempt)

@@ -424,7 +424,7 @@ class Swept(Stored):
 class WorkerRecord(Stored):
     """Which jobs a worker serves, with their versions. It counts only while the worker's lease lasts.
 
-    ``fingerprints`` has a hash of each job's registration. It keeps the jobs that are closing, whose runs may still be executing.
+    ``fingerprints`` has a hash of each job's registration. It keeps the jobs that have closed, so others can tell what has left.
     """
 
     lease: Owner

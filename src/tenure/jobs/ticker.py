@@ -147,7 +147,9 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
         if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_held_back(job):
             again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
         return Tick(Disposition("not_now"), again_ms / 1000)
-    async with holding(job, job.resources, LEASE_WAIT_S if job.queues else 0.0) as resources:
+    # Without catch-up, a time that has to wait for long is missed.
+    wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
+    async with holding(job, job.resources, wait_s if job.queues else 0.0) as resources:
         if resources is None:
             return Tick(Disposition("blocked"), 0.0)
         try:

@@ -13,12 +13,14 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from tenure.core import arguments
 from tenure.core.backend import Backend, Page, Write
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
-from tenure.core.lease import AsyncLease
+from tenure.core.lease import AsyncLease, Lease
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.steps import settled
+from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
 from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
 from tenure.jobs.codec import S, Stored, Unreadable, decode, encode
@@ -31,6 +33,8 @@ Persistence = Callable[[], bool]
 
 # A smaller difference between this machine's clock and the server's is ignored.
 SKEW_IGNORED_S: Final = 2.0
+# How often a caller that waits for a lease checks whether it still wants it.
+WANTED_S: Final = 0.2
 LANES: Final = 16
 RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 
@@ -99,19 +103,54 @@ class Access:
         lease: AnyLease | None = await settled(got)
         return lease
 
-    async def acquire_all(self, names: Sequence[str], lease_time: float, wait_time: float) -> list[AnyLease] | None:
-        """Acquire all of these names or none. All callers must pass them in the same order."""
-        if len(names) > 1 and self.coordinator.promises.acquire_all:
-            got = self.coordinator.acquire_all(names, lease_time=lease_time, wait_time=wait_time, auto_extend=True)
-            return list(await settled(got) or ()) or None
+    async def acquire_all(
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+    ) -> list[AnyLease] | None:
+        """Acquire all of these names or none. It leaves the line as soon as they are no longer ``wanted``.
+
+        Without a fair queue over several names, it keeps each name while it waits for the next. So all callers must use the same order.
+        """
+        together = len(names) > 1 and self.backend.promises.acquire_all and self.backend.promises.fair_queue
         held: list[AnyLease] = []
         try:
-            while len(held) < len(names) and (lease := await self.acquire(names[len(held)], lease_time, wait_time)):
-                held.append(lease)
+            for group in [names] if together else [[name] for name in names]:
+                if not (leases := await self._wait_in_line(group, lease_time, wait_time, wanted)):
+                    break
+                held += leases
         finally:
             for each in held if len(held) < len(names) else ():
                 each.release_soon()
         return held if len(held) == len(names) else None
+
+    async def _wait_in_line(
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+    ) -> list[AnyLease]:
+        backend, timeout_s = self.coordinator._open("acquire", None)
+        spec = arguments.acquire_spec(
+            arguments.names(names), lease_time, wait_time, 1, 0.0, True, None, None, backend.node_id
+        )
+        call = backend.acquire(spec, timeout_s) if len(names) == 1 else backend.acquire_all(spec, timeout_s)
+        leases: list[AnyLease] = []
+        try:
+            if self.blocks:
+                backend.check_blocking()
+                backend.loop.start(call, thread := ThreadWaiter())
+                while not thread.patience(WANTED_S) and wanted() and backend.alive():
+                    pass
+                leases = [Lease(backend, each) for each in (thread.take() if thread.done else None) or ()]
+            else:
+                backend.loop.start(call, task := TaskWaiter())
+                try:
+                    while not (await asyncio.wait({task.future}, timeout=WANTED_S))[0] and wanted():
+                        pass
+                    leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
+                finally:
+                    task.future.cancel()
+        finally:
+            if not leases:
+                # This also releases a grant that has just arrived.
+                backend.loop.post(call.give_up)
+        return leases
 
     async def release(self, lease: AnyLease) -> None:
         """If the release is not confirmed, the coordinator keeps trying in the background."""

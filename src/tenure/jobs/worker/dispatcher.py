@@ -78,6 +78,8 @@ class _Session:
         self.lease = lease
         self.record = WorkerRecord(owner_of(lease), lease.node_id)
         self.controls_age_s = 0.0
+        # Leaving the line would cost the place in it.
+        self.resource_wait_s = 24 * 3600.0
 
     def is_alive(self, owner: Owner) -> bool | None:
         return self._dispatcher.roster.is_alive(owner)
@@ -439,7 +441,8 @@ class JobDispatcher:
     async def _advertise(self, session: _Session) -> None:
         jobs: dict[str, int] = {}
         for served in self._served:
-            if served.registered is not None and not served.stopping:
+            # A job that is closing stays until its last attempt has ended, so the others hear of it after its last write.
+            if served.registered is not None:
                 jobs[served.job.name] = max(served.job.version, jobs.get(served.job.name, 0))
         if jobs != session.record.jobs or not session.record.revision:
             own = {served.job.name: served.fingerprint for served in self._served}

@@ -238,6 +238,8 @@ class Served:
             self._pause(0.0 if outcome is not None and self.job.queues else self._pause_s)
             self.finder.considered(run, now, attempted=False, owner=None)
             if outcome is not None:
+                # It keeps its turn, as a blocked tick does.
+                self._ticked_last = True
                 self.finder.put_back(run, now)
             else:
                 self.finder.list_at = min(self.finder.list_at, now + PAUSE_MAX_S)
