@@ -269,7 +269,11 @@ class Process:
             # As if it had died.
             self.holding.held.remove(lease)
         else:
-            yield from self._call("a release", self.holding.release(lease, Outcome.COMPLETED))
+            release = self.holding.release(lease, Outcome.COMPLETED)
+            if world.now >= world.healthy_at:
+                # Like revocations and writes, it must then succeed within the default timeout. The short one only provokes faults.
+                release.timeout_s, release.until = 5.0, self.loop.clock() + 5.0
+            yield from self._call("a release", release)
 
     def _fence(self, lease: StoreLease) -> None:
         """Begin a fenced transaction, which may outlast the lease or hang for ever."""
