@@ -75,7 +75,7 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     job.submit("é")
     tenure_local.jobs.pause("billing")
     hashed = "4a99557e4033c3539de2eb65472017cad5f9557f7a0625a09f1c3f6e2ba69c4c"
-    entry = json.loads(tenure_local.records.get(f"job/run/billing/{hashed}").value)["entry"]  # type: ignore[union-attr]
+    entry = json.loads(tenure_local.records.get(f"job/run/billing/{hashed}").value)["entry"]  # type: ignore[union-attr]  # the run is open
     assert entry.startswith("job/queue/billing/")
     assert {"job/about/billing", "job/control/billing", entry} <= {key for key, _ in tenure_local.records.list()}
     assert keys.EntryKey.of("job/later/00000000001500000.3.0b/billing") == ("billing", 1.5, 3)

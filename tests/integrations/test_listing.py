@@ -27,7 +27,7 @@ class Beat:
     def settle(self) -> None:
         """Wait until a whole poll has begun and ended."""
         goal = self.polls + 2
-        eventually(lambda: self.listing.changed() or self.polls >= goal, 20)  # type: ignore[func-returns-value]
+        eventually(lambda: self.listing.changed() or self.polls >= goal, 20)  # type: ignore[func-returns-value]  # changed() returns None
 
 
 @pytest.fixture

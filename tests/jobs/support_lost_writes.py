@@ -99,7 +99,7 @@ class Shop:
     def submit(self, id: str, names: tuple[str, ...] = PLAIN + LOOPS) -> None:
         self._submitted.append(id)
         for name in names:
-            until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]
+            until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]  # a lambda's default
 
     def open_runs(self) -> None:
         """Leave runs open: ``half`` after its first step, and ``new`` before it. They wait until ``resume``."""
@@ -115,7 +115,7 @@ class Shop:
     def resume(self) -> None:
         self._halfway = False
         for name in PLAIN + LOOPS:
-            until(lambda name=name: self.coordinator.jobs.resume(name) or True, "the job is resumed")  # type: ignore[misc]
+            until(lambda name=name: self.coordinator.jobs.resume(name) or True, "the job is resumed")  # type: ignore[misc]  # a lambda's default
 
     def finish(self) -> None:
         self.resume()

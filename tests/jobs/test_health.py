@@ -193,7 +193,7 @@ def test_workers_with_too_low_a_version_do_not_count(tenure_fake: FakeCoordinato
 def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoordinator, work: str) -> None:
     times = Timeline(tenure_fake)
     timing = {"submitted run": {}, "scheduled time": {"every": PERIOD}, "request": {"cron": NEVER}}[work]
-    job = tenure.job(tenure_fake, "job", **timing)(str)  # type: ignore[arg-type]
+    job = tenure.job(tenure_fake, "job", **timing)(str)  # type: ignore[arg-type]  # the options differ in type
     with JobDriver(job) as driver:
         # The driver keeps its lease, but does nothing while only the clock moves.
         tenure_fake.clock.advance(times.every - 1)

@@ -119,8 +119,10 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
     ...         pass  # The program continues, and the schedule runs beside it.
     """
     blocking, awaited = decorator(Job, coordinator, name, settings), decorator(AsyncJob, coordinator, name, settings)
-    either: Any = lambda function: (awaited if is_async(function) else blocking)(function)  # noqa: E731
-    decorate: ScheduleDecorator = either
+
+    def decorate(function: Any, /) -> Any:
+        return (awaited if is_async(function) else blocking)(function)
+
     return decorate
 
 
