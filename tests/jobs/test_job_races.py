@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from uuid import uuid4
 
@@ -10,12 +13,12 @@ import pytest
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import PENDING_S, JobStorage
 from tenure.jobs.sweep import promote
 from tenure.stores.lookup import NAMESPACE
 from tenure.stores.providers.memory import MemoryStore
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, before_write, crash, frozen, kill, states, stepping, stored, sweep_now
+from tests.jobs.support_jobs import DAY, before_write, crash, entries, frozen, kill, states, stepping, stored, sweep_now
 
 pytestmark = pytest.mark.fast
 
@@ -139,4 +142,48 @@ def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
 
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a", overtake)
     sweep_now(job)
+    assert states(tenure_fake) == {"a": "ready"}
+
+
+@pytest.mark.parametrize("listings_before", [1, 2])
+@pytest.mark.parametrize("before", ["ready", "waiting", "failed"])
+def test_run_that_changes_state_during_a_listing_is_listed(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before: str, listings_before: int
+) -> None:
+    """Its entry moves between the queue, the delayed runs and the parked runs, which are listed one after the other."""
+    options: dict[str, Any] = {"backoff": (1000, 1000)} if before == "waiting" else {"max_attempts": 1}
+    job = tenure.job(tenure_fake, "job", **options)(lambda run: 1 / 0)
+    (job.submit if before == "ready" else job.run)("a")
+    real, listings = JobStorage._raw_pages, itertools.count()
+
+    def pages(storage: JobStorage, prefix: str) -> Any:
+        if next(listings) == listings_before:
+            job.run("a") if before == "ready" else tenure_fake.jobs.retry("job", "a")
+        return real(storage, prefix)
+
+    monkeypatch.setattr(JobStorage, "_raw_pages", pages)
+    assert list(states(tenure_fake)) == ["a"]
+
+
+def test_slow_submitter_keeps_its_entry_from_a_worker_that_is_about_to_delete_it(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, storage = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)
+    deleting, submitted = threading.Event(), threading.Event()
+
+    def freeze() -> None:
+        tenure_fake.clock.advance(PENDING_S + 1)
+        (entry,) = entries(tenure_fake)
+        pool.submit(without_loop, storage.drop_entry(entry, None))
+        assert deleting.wait(20)
+
+    def delay_the_deletion() -> None:
+        deleting.set()
+        assert submitted.wait(20)
+
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", freeze)
+    before_write(monkeypatch, lambda key, value: key.startswith("job/queue/") and not value, delay_the_deletion)
+    with ThreadPoolExecutor(1) as pool:
+        assert job.submit("a")
+        submitted.set()
     assert states(tenure_fake) == {"a": "ready"}

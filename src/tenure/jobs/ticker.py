@@ -179,6 +179,8 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     found = await storage.read(Cursor, job.name)
     control, losses = storage.control(job.name), await storage.losses()
     cursor = found or _new_cursor(job, losses)
+    if await _newest_was_lost(job, cursor, losses):
+        cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
     _saw(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
     if not _is_held_back(job):
@@ -196,6 +198,13 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         run.unverified = True
         states.mark_suspect(run, losses)
     return cursor, decision, run
+
+
+async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> bool:
+    """A loss of writes between the creation of a run and the cursor's move erases only the run. Its time is then due again."""
+    if cursor.newest != run_id(cursor.last_ms) or not any(ms_of(loss.until) >= cursor.last_ms for loss in losses):
+        return False
+    return await job.storage.peek(job.name, slot(cursor.newest)) is None
 
 
 async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Disposition:

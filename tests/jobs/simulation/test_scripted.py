@@ -59,3 +59,23 @@ def test_new_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: py
     second, coordinator = world.connect("second")
     _finish(second, _serve(world, coordinator, 20.0))
     assert _finish(second, coordinator.jobs.run("charges", "order")).state == "done"
+
+
+@pytest.mark.parametrize("name", ["tick-all", "refresh", "billing"])
+def test_scheduled_run_that_is_lost_just_before_its_cursor_is_written_is_not_forgotten(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world, write, lost = World("store", "lost writes", 0, [name], [], faults_s=30), JobStorage._write, []
+    store = world.server
+    assert isinstance(store, SimulatedStore)
+
+    async def lose_the_run(storage: JobStorage, request: Write) -> Any:
+        if not lost and request.key.startswith(b"job/cursor/") and b"newest" in (request.value or b""):
+            lost.extend(store.lose_writes(0.5, 0.0))
+        return await write(storage, request)
+
+    monkeypatch.setattr(JobStorage, "_write", lose_the_run)
+    monkeypatch.setattr(world, "_crash_store", lambda: None)
+    found = world.run()
+    assert any(key.startswith("job/run/") for key in lost)
+    assert (found.unsafe, found.stuck, found.hidden) == ([], [], [])

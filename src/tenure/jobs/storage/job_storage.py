@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 import tenure.jobs.storage.keys as keys
 from tenure.core.backend import Backend, Loss, Write
 from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
+from tenure.core.values import Record
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable, decode
 from tenure.jobs.records import (
@@ -244,17 +245,19 @@ class JobStorage(Access):
                     await self._delete(run.entry)
                 raise
         if self.monotonic() - began > SLOW_WRITER_S:
-            await self.write_entry(run, persist)
+            # The new version also stops a deletion that is under way.
+            while not await self.write_entry(run, persist, await self._get(run.entry)):
+                pass
 
-    async def write_entry(self, run: RunRecord, persist: Persistence | None = None) -> None:
-        """Write the entry that the run names, unless it exists."""
+    async def write_entry(self, run: RunRecord, persist: Persistence | None = None, old: Record | None = None) -> bool:
+        """Write the entry that the run names. Returns False if it exists and is not ``old``."""
         assert run.entry is not None
         work = [
             replace(each, steps={name: replace(step, result=None) for name, step in each.steps.items()})
             for each in run.work
         ]
         copy = replace(run, entry=None, args=[], work=work, split=None, traceback=None, failures=run.failures[-1:])
-        await self._try_save(run.entry, Entry(copy), persist=persist)
+        return await self._try_save(run.entry, Entry(copy, revision=old.version if old else 0), persist=persist)
 
     async def announce(self, run: RunRecord) -> None:
         """Notify the workers of a run that was created without a notification."""
@@ -275,8 +278,9 @@ class JobStorage(Access):
         parts = EntryKey.of(key)
         if parts is not None and parts.base == (0 if run is None else run.revision):
             entry = await self._read(Entry, key)
-            if entry is not None and self.earliest() - entry.run.updated < PENDING_S:
-                return False
+            if entry is None:
+                return True
+            return self.earliest() - entry.run.updated >= PENDING_S and await self._delete(key, entry.revision)
         await self._delete(key)
         return True
 
@@ -295,9 +299,10 @@ class JobStorage(Access):
     async def open_entries(self, job: str = "", problems: Problems | None = None) -> list[Entry]:
         """The entries of all open runs of one job or of all. A run can have several, and an entry can be stale."""
         own = f"{job}/" if job else ""
-        prefixes = (keys.PARKED + own, keys.LATER, keys.QUEUE + own)
-        found = [each for prefix in prefixes async for page, _ in self._entries(prefix, problems) for each in page]
-        return [each for each in found if job in ("", each.run.job)]
+        # A run moves into or out of the queue at any moment. Listing the queue first and last finds it in either case.
+        prefixes = (keys.QUEUE + own, keys.LATER, keys.PARKED + own, keys.QUEUE + own)
+        found = {each.key: each for at in prefixes async for page, _ in self._entries(at, problems) for each in page}
+        return [each for each in found.values() if job in ("", each.run.job)]
 
     async def _entries(self, prefix: str, problems: Problems | None = None) -> AsyncIterator[tuple[list[Entry], bool]]:
         async for page, last in self._raw_pages(prefix):
