@@ -17,7 +17,7 @@ INT_MAX = (1 << 31) - 1
 ENUMS: dict[type[IntEnum], str] = {
     codes.Op: "",
     codes.Status: "",
-    codes.Limit: "LIMIT_",
+    codes.LimitCode: "LIMIT_",
     Outcome: "OUTCOME_",
     codes.Event: "EVENT_",
     codes.RowFlag: "FLAG_",

@@ -20,6 +20,7 @@ from tests.house import (
     nodes,
     project_files,
     read,
+    tree,
 )
 
 pytestmark = pytest.mark.fast
@@ -96,6 +97,12 @@ OPENERS = (
 )  # fmt: skip
 # The one exception to the import rule: ``Coordinator.jobs`` imports its class when it is first used.
 LAZY_IMPORT = ("tenure.core.coordinator", "tenure.jobs.admin")
+SHARED_CLASS_NAMES = {
+    # The second is the asyncio form of the first.
+    "Tenure": ["tenure.integrations.flask", "tenure.integrations.starlette"],
+    # The second is public, so the first is the one to rename.
+    "RunRecord": ["tenure.jobs.records", "tenure.observe.recorder"],
+}
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 
 
@@ -157,6 +164,15 @@ def test_imports_go_down_only() -> None:
 
 def test_no_modules_import_each_other() -> None:
     assert import_circles(files(*PRODUCT, suffixes=(".py", ".pyi")), LAZY_IMPORT) == []
+
+
+def test_no_two_classes_share_a_name() -> None:
+    modules: dict[str, list[str]] = {}
+    for name in files(*PRODUCT):
+        for node in tree(name).body:
+            if isinstance(node, ast.ClassDef):
+                modules.setdefault(node.name, []).append(module_of(name))
+    assert {name: found for name, found in modules.items() if len(found) > 1} == SHARED_CLASS_NAMES
 
 
 def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> None:

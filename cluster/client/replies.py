@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from tenure.cluster.protocol.codes import Limit, Status
+from tenure.cluster.protocol.codes import LimitCode, Status
 from tenure.core.errors import CoordinationError, Indeterminate, ProtocolError, Unavailable, UsageError
 
 Reply = list[Any]
@@ -92,7 +92,7 @@ def refusal(reply: Reply, about: str) -> CoordinationError:
         text = f"{about}: nothing is granted yet, holders from before the restore may still run"
         return _answered(Unavailable(text, f"grants begin in {wait_s:.1f} s"))
     if status == Status.LIMIT:
-        limit = next((limit.name for limit in Limit if limit == detail), detail)
+        limit = next((limit.name for limit in LimitCode if limit == detail), detail)
         hint = "release or delete something first, or use several clusters"
         return _answered(Unavailable(f"{about}: the cluster is at its limit {limit}", hint))
     if status == Status.REFUSED and len(reply) >= 4 and isinstance(detail, str) and isinstance(reply[2], str):

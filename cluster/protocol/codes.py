@@ -79,7 +79,7 @@ class Status(IntEnum):
     REFUSED = 39
 
 
-class Limit(IntEnum):
+class LimitCode(IntEnum):
     """The limit that a ``Status.LIMIT`` names, called as in ``limits``."""
 
     LEASES_MAX = 1

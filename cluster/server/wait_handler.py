@@ -14,7 +14,7 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Answered
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
-from tenure.cluster.server.wait_queues import Waiter, WaitQueues
+from tenure.cluster.server.wait_queues import QueuedAcquire, WaitQueues
 from tenure.core.limits import MAX_LEADERS_MAX
 
 TICK_S = 0.001
@@ -60,7 +60,7 @@ class WaitHandler:
         # The table refuses a limit that is out of range. Until then it must fit into the table's queries.
         limit = min(given["max_leaders"], MAX_LEADERS_MAX)
         client_id = client.connection.hello.incarnation
-        waiter = Waiter(
+        waiter = QueuedAcquire(
             client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=given["node_id"]
         )
         self.queues.arrive(waiter)
@@ -96,7 +96,7 @@ class WaitHandler:
         self.submit(acq_id, operation, answered)
         return None
 
-    def _find_older_copy(self, waiter: Waiter) -> None:
+    def _find_older_copy(self, waiter: QueuedAcquire) -> None:
         """Propose a waiter that already holds its names: an older copy of it, from a connection that is gone, was granted meanwhile.
 
         Otherwise it would wait behind others that wait for its own lease.
@@ -121,17 +121,17 @@ class WaitHandler:
         else:
             self._cancelled(waiter)
 
-    def _cancelled(self, waiter: Waiter) -> None:
+    def _cancelled(self, waiter: QueuedAcquire) -> None:
         self.queues.remove(waiter)
         self._context.reply(waiter.number, waiter.rid, replies.CANCELLED)
 
     # Called by the queues.
 
-    def alive(self, waiter: Waiter) -> bool:
+    def alive(self, waiter: QueuedAcquire) -> bool:
         client = self._context.connections.get(waiter.number)
         return client is not None and self._context.env.clock() - client.connection.heard_at <= WAITER_UNHEARD_S
 
-    def free_in_s(self, waiter: Waiter, name: bytes) -> float:
+    def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
         table, clock = self._context.table, self._context.cluster_clock
         if table.holds(name, waiter.acq_id, clock.stamp()):
             return 0.0
@@ -139,20 +139,20 @@ class WaitHandler:
         # Cluster time has whole milliseconds: an earlier look would find the same.
         return max(TICK_S, clock.delay_s(at_ms)) if at_ms else 0.0
 
-    def propose(self, waiter: Waiter) -> None:
+    def propose(self, waiter: QueuedAcquire) -> None:
         client = self._context.connections.get(waiter.number)
         waiter.heard = client.heard_rid if client is not None else waiter.rid
         self.submit(waiter.acq_id, waiter.operation, lambda reply: self._decided(waiter, reply))
 
-    def unheard(self, waiter: Waiter) -> None:
+    def unheard(self, waiter: QueuedAcquire) -> None:
         self._context.reply(waiter.number, waiter.rid, self._context.not_leader())
 
-    def timed_out(self, waiter: Waiter) -> None:
+    def timed_out(self, waiter: QueuedAcquire) -> None:
         reply = self.turn_away(waiter.number, waiter.rid, waiter.acq_id, waiter.names, waiter.operation)
         if reply is not None:
             self._context.reply(waiter.number, waiter.rid, reply)
 
-    def _decided(self, waiter: Waiter, reply: bytes) -> None:
+    def _decided(self, waiter: QueuedAcquire, reply: bytes) -> None:
         """The table's reply to a waiter's acquisition."""
         fields = unpack(reply)
         status = fields[0]
@@ -171,7 +171,7 @@ class WaitHandler:
         elif status == Status.OK:
             self._return_grant(waiter)
 
-    def _return_grant(self, waiter: Waiter) -> None:
+    def _return_grant(self, waiter: QueuedAcquire) -> None:
         """Free names that were granted to a connection that is gone.
 
         If the client has no other connection here, nothing of it is queued or under way, and all its later requests come after this. So

@@ -23,7 +23,7 @@ WAITER_COST_BYTES: Final = 512
 
 
 @dataclass(eq=False, slots=True)
-class Waiter:
+class QueuedAcquire:
     """One waiting acquisition.
 
     Attributes:
@@ -61,17 +61,17 @@ class Waiter:
 class WaitRules(Protocol):
     """What the queues ask and report."""
 
-    def alive(self, waiter: Waiter) -> bool:
+    def alive(self, waiter: QueuedAcquire) -> bool:
         """Whether its connection was heard recently."""
 
-    def free_in_s(self, waiter: Waiter, name: bytes) -> float:
+    def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
         """Seconds until the name might be granted to it; 0 or less: now."""
 
-    def propose(self, waiter: Waiter) -> None: ...
-    def unheard(self, waiter: Waiter) -> None:
+    def propose(self, waiter: QueuedAcquire) -> None: ...
+    def unheard(self, waiter: QueuedAcquire) -> None:
         """It left the queues because its connection is silent."""
 
-    def timed_out(self, waiter: Waiter) -> None:
+    def timed_out(self, waiter: QueuedAcquire) -> None:
         """It left the queues because its wait is over."""
 
 
@@ -83,18 +83,18 @@ class WaitQueues(WaitQueuesFields):
         self._rules = rules
         self._waited = waited
         # Ordered dictionaries: a waiter leaves the middle of a long queue in constant time.
-        self._queues: dict[bytes, OrderedDict[Waiter, None]] = {}
+        self._queues: dict[bytes, OrderedDict[QueuedAcquire, None]] = {}
         self._timers: dict[bytes, Timer] = {}
-        self._of_connection: dict[int, dict[bytes, Waiter]] = {}
+        self._of_connection: dict[int, dict[bytes, QueuedAcquire]] = {}
         # How the last lease of each name ended.
         self._ends: dict[bytes, list[Any]] = {}
         self._left: dict[bytes, None] = {}
-        self._over: deque[Waiter] = deque()
+        self._over: deque[QueuedAcquire] = deque()
         self._looking = False
         self.count = 0
         self.weight = 0
 
-    def arrive(self, waiter: Waiter) -> None:
+    def arrive(self, waiter: QueuedAcquire) -> None:
         """Put the waiter in the queue of each of its names, and propose it if it is first in all."""
         self.count += 1
         self.weight += waiter.weight
@@ -112,11 +112,11 @@ class WaitQueues(WaitQueuesFields):
         """The process names of the first in line."""
         return [waiter.node_id for waiter in islice(self._queues.get(name, ()), count)]
 
-    def first(self, name: bytes) -> Waiter | None:
+    def first(self, name: bytes) -> QueuedAcquire | None:
         queue = self._queues.get(name)
         return next(iter(queue)) if queue else None
 
-    def of(self, number: int, acq_id: bytes) -> Waiter | None:
+    def of(self, number: int, acq_id: bytes) -> QueuedAcquire | None:
         return self._of_connection.get(number, {}).get(acq_id)
 
     def ended(self, ends: Mapping[bytes, list[Any]]) -> None:
@@ -150,7 +150,7 @@ class WaitQueues(WaitQueuesFields):
         else:
             self._arm(name, delay_s)
 
-    def refused(self, waiter: Waiter, *, again_in_s: float = 0.0) -> None:
+    def refused(self, waiter: QueuedAcquire, *, again_in_s: float = 0.0) -> None:
         """The table refused it. It keeps its place, or times out if its wait is over."""
         waiter.proposed = False
         if waiter.until <= self._env.clock():
@@ -160,7 +160,7 @@ class WaitQueues(WaitQueuesFields):
         else:
             self.look(waiter.names[0])
 
-    def remove(self, waiter: Waiter) -> None:
+    def remove(self, waiter: QueuedAcquire) -> None:
         """Take a waiter out of all queues and look at the next ones. Does nothing if it has left already."""
         mine = self._of_connection.get(waiter.number)
         if mine is None or mine.get(waiter.acq_id) is not waiter:
@@ -214,7 +214,7 @@ class WaitQueues(WaitQueuesFields):
         for waiter in list(self._of_connection.get(number, {}).values()):
             self.remove(waiter)
 
-    def drain(self) -> list[Waiter]:
+    def drain(self) -> list[QueuedAcquire]:
         """Empty all queues. Returns the waiters, to be answered."""
         waiters = [waiter for mine in self._of_connection.values() for waiter in mine.values()]
         for waiter in waiters:
@@ -242,14 +242,14 @@ class WaitQueues(WaitQueuesFields):
         self._timers.pop(name, None)
         self.look(name)
 
-    def _expire(self, waiter: Waiter) -> None:
+    def _expire(self, waiter: QueuedAcquire) -> None:
         # The loop's timers may be a millisecond early. A proposal that is refused within that time must still time out.
         waiter.until = min(waiter.until, self._env.clock())
         # Later: thousands of waits may end in the same moment.
         self._over.append(waiter)
         self._look_soon()
 
-    def _time_out(self, waiter: Waiter) -> None:
+    def _time_out(self, waiter: QueuedAcquire) -> None:
         # A waiter that is proposed keeps the grant if it gets one; a refusal leads back here.
         if not waiter.proposed and self.of(waiter.number, waiter.acq_id) is waiter:
             self.remove(waiter)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tenure import connect
-from tenure.cli.demo.service import Call, Count, count
+from tenure.cli.demo.service import ChargeRequest, Count, count
 from tests.cli.support_cli import start, tenure
 from tests.support import eventually
 
@@ -35,7 +35,8 @@ def processes_of(directory: Path) -> list[str]:
 @pytest.mark.fast
 def test_service_counts_doubles_and_losses() -> None:
     calls = [
-        Call(customer, key, "worker 1", 0.0) for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))
+        ChargeRequest(customer, key, "worker 1", 0.0)
+        for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))
     ]
     assert count(calls, 5) == Count(once=2, twice=1, missed=2, repeats=1)
 

@@ -9,7 +9,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.rows import Row
-from tenure.cluster.protocol.codes import Event, Limit, Op, Status
+from tenure.cluster.protocol.codes import Event, LimitCode, Op, Status
 from tenure.cluster.protocol.operations import ARGUMENTS
 from tests.house import read
 from tests.table.table_client import TableClient, acquire, ident
@@ -35,7 +35,7 @@ def test_every_status_stands_there_with_its_code() -> None:
 
 
 def test_limits_and_events_stand_there_with_their_codes() -> None:
-    for limit in Limit:
+    for limit in LimitCode:
         assert re.search(rf"\b{limit.value}: {limit.name}\b", PAGE)
     for event in Event:
         assert re.search(rf"^\| {event.value} \| [a-z]", PAGE, re.MULTILINE)

@@ -83,13 +83,15 @@ def stored(level: int) -> dict[str, Any]:
 
 
 def definitions() -> Samples:
-    for enum in (codes.Op, codes.Status, codes.Limit, Outcome, codes.Event, codes.Push, codes.RowFlag):
-        yield from ((f"{enum.__name__} {member.name}", member.value) for member in enum)
+    for enum in (codes.Op, codes.Status, codes.LimitCode, Outcome, codes.Event, codes.Push, codes.RowFlag):
+        # The stored samples never change, and they list ``LimitCode`` as "Limit".
+        label = enum.__name__.removesuffix("Code")
+        yield from ((f"{label} {member.name}", member.value) for member in enum)
     for code, names in ARGUMENTS.items():
         yield f"arguments of {code.name}", [list(FIELDS[name]) for name in names]
     # They decide what the table answers, and no script reaches them.
     for name in (
-        *codes.Limit.__members__,
+        *codes.LimitCode.__members__,
         "SWEEP_MAX_PER_BATCH",
         "RECORD_WRITES_KEPT",
         "STAMP_MAX_MS",

@@ -13,7 +13,7 @@ import pytest
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import BATCH_MAX_OPS
-from tenure.cluster.server.wait_queues import Waiter
+from tenure.cluster.server.wait_queues import QueuedAcquire
 from tests.server.test_hostile_requests import Talker, acquire
 from tests.server.test_retries import hold_back, on_a_node, turns
 
@@ -340,7 +340,7 @@ def test_who_waits_is_not_looked_at_for_what_frees_nothing(monkeypatch: pytest.M
         desk = node.server.waits
         stock = desk.free_in_s
 
-        def asked(waiter: Waiter, name: bytes) -> float:
+        def asked(waiter: QueuedAcquire, name: bytes) -> float:
             looked.append(name)
             return stock(waiter, name)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.server.wait_queues import Waiter, WaitQueues
+from tenure.cluster.server.wait_queues import QueuedAcquire, WaitQueues
 from tests.lab.loop import VirtualLoop
 
 pytestmark = pytest.mark.fast
@@ -46,22 +46,22 @@ class Host:
         self.env = env
         self.free_at: dict[bytes, float] = {}
         self.silent: set[int] = set()
-        self.proposed: list[Waiter] = []
-        self.told: list[tuple[str, Waiter]] = []
+        self.proposed: list[QueuedAcquire] = []
+        self.told: list[tuple[str, QueuedAcquire]] = []
 
-    def alive(self, waiter: Waiter) -> bool:
+    def alive(self, waiter: QueuedAcquire) -> bool:
         return waiter.number not in self.silent
 
-    def free_in_s(self, waiter: Waiter, name: bytes) -> float:
+    def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
         return self.free_at.get(name, 0.0) - self.env.clock()
 
-    def propose(self, waiter: Waiter) -> None:
+    def propose(self, waiter: QueuedAcquire) -> None:
         self.proposed.append(waiter)
 
-    def unheard(self, waiter: Waiter) -> None:
+    def unheard(self, waiter: QueuedAcquire) -> None:
         self.told.append(("unheard", waiter))
 
-    def timed_out(self, waiter: Waiter) -> None:
+    def timed_out(self, waiter: QueuedAcquire) -> None:
         self.told.append(("timed out", waiter))
 
 
@@ -73,13 +73,13 @@ class Bench:
         self.queues = WaitQueues(self.env, self.host, self.waited)  # type: ignore[arg-type]
         self._ids = count(1)
 
-    def arrive(self, *names: bytes, conn: int = 1, wait_s: float = 60.0) -> Waiter:
+    def arrive(self, *names: bytes, conn: int = 1, wait_s: float = 60.0) -> QueuedAcquire:
         number = next(self._ids)
-        waiter = Waiter(conn, number, number.to_bytes(16, "big"), names, 1, b"", self.env.clock() + wait_s)
+        waiter = QueuedAcquire(conn, number, number.to_bytes(16, "big"), names, 1, b"", self.env.clock() + wait_s)
         self.queues.arrive(waiter)
         return waiter
 
-    def grant(self, waiter: Waiter, until: float) -> None:
+    def grant(self, waiter: QueuedAcquire, until: float) -> None:
         for name in waiter.names:
             self.host.free_at[name] = until
         self.queues.remove(waiter)

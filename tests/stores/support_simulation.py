@@ -20,7 +20,7 @@ from typing import Any
 from unittest import mock
 
 from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
-from tenure.stores.rules.bodies import Holder, NameBody, RecordBody, decode
+from tenure.stores.rules.bodies import NameBody, RecordBody, StoredHolder, decode
 from tenure.stores.rules.requests import EndTransactions, Scan
 from tests.history import checker
 from tests.history.calls import read_calls, read_holds
@@ -68,7 +68,7 @@ class World:
         self.history = Recorder(lambda: self.now)
         # By token: when the store first listed its lease, when it first showed it as over, and when its holder was told.
         self.listed: dict[int, float] = {}
-        self.entries: dict[int, Holder] = {}
+        self.entries: dict[int, StoredHolder] = {}
         self.ended: dict[int, float] = {}
         self.told: dict[int, tuple[str, float]] = {}
         # When a record was written, and the name and token of its writer.

@@ -18,7 +18,7 @@ from tenure.recipes import Migrated, MigrationGate
 from tenure.stores import Document, Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records
-from tenure.stores.rules.bodies import NameBody, Waiter
+from tenure.stores.rules.bodies import NameBody, StoredWaiter
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
@@ -335,7 +335,7 @@ def test_unreadable_document_fails_its_name_alone_and_stays(
 
 def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coordinator) -> None:
     def edit(draft: Draft[NameBody]) -> None:
-        draft.body.waiters = tuple(Waiter(f"dead-{number}", "dead") for number in range(5))
+        draft.body.waiters = tuple(StoredWaiter(f"dead-{number}", "dead") for number in range(5))
 
     run(coordinator, lambda backend: backend._rules.names.change("job", edit))
     with pytest.raises(tenure.Unavailable, match="is free") as refused:

@@ -117,11 +117,11 @@ def test_account_without_the_role_is_shown_the_role(server: ApiServer) -> None:
 def test_refusal_by_a_starting_server_is_not_final(
     server: ApiServer, monkeypatch: pytest.MonkeyPatch, ready: bool
 ) -> None:
-    from tenure.stores.providers._http import Reply, Servers
+    from tenure.stores.providers._http import HttpServers, Reply
 
     refusals = [Reply(403, {"message": "forbidden"}, "")] * (1 if ready else 2)
-    ask = Servers.ask
-    monkeypatch.setattr(Servers, "ask", lambda *args: refusals.pop() if refusals else ask(*args))
+    ask = HttpServers.ask
+    monkeypatch.setattr(HttpServers, "ask", lambda *args: refusals.pop() if refusals else ask(*args))
     with contextlib.closing(lookup.find(server.url).store()) as store:
         if not ready:
             with pytest.raises(tenure.Unavailable, match="not ready"):

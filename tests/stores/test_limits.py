@@ -19,7 +19,7 @@ from tenure.stores import Seen, Swap, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
-from tenure.stores.rules.bodies import Body, Holder, NameBody, Stamp
+from tenure.stores.rules.bodies import Body, NameBody, Stamp, StoredHolder
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES
 from tenure.stores.rules.requests import Rule
@@ -56,7 +56,9 @@ def test_notes_of_unanswered_writes_do_not_pile_up(
 def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: tenure.Coordinator) -> None:
     def fill(draft: Draft[NameBody]) -> None:
         over = Stamp("over", 0.0, 0.0, 0.0)
-        draft.body.holders = tuple(Holder(str(n), n + 1, n, "dead", 99, 1.0, 0.0, over, "x" * 4000) for n in range(42))
+        draft.body.holders = tuple(
+            StoredHolder(str(n), n + 1, n, "dead", 99, 1.0, 0.0, over, "x" * 4000) for n in range(42)
+        )
 
     run(coordinator, lambda backend: backend._rules.names.change("job", fill))
     assert coordinator.acquire("job") is not None
@@ -168,7 +170,8 @@ def test_group_with_too_many_renewals_is_logged(
     def fill(draft: Draft[NameBody]) -> None:
         stamp = Stamp("live", 60.0, time.time() + 60, time.time() + 60)
         draft.body.holders = tuple(
-            Holder(str(n), n + 1, n, f"node-{n}", 100, 10.0, 0.0, stamp, renew_every=3.3) for n in range(processes)
+            StoredHolder(str(n), n + 1, n, f"node-{n}", 100, 10.0, 0.0, stamp, renew_every=3.3)
+            for n in range(processes)
         )
 
     monkeypatch.setattr(Sender, "round_trip_s", property(lambda _: 0.02, lambda *_: None), raising=False)

@@ -21,7 +21,7 @@ import pytest
 import tenure
 from tenure.fencing import fence
 from tenure.stores.providers import postgresql
-from tenure.stores.providers.postgresql.connection import Connection
+from tenure.stores.providers.postgresql.connection import PostgresConnection
 from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres
 from tests.stores.support_servers import running
 from tests.support import eventually
@@ -267,7 +267,7 @@ def test_max_connections_is_never_exceeded(url: str, limit: int, monkeypatch: py
     alive: set[object] = set()
     counts = []
 
-    class Counted(Connection):
+    class Counted(PostgresConnection):
         def __init__(self, options: dict[str, Any], closing: threading.Event) -> None:
             alive.add(self)
             counts.append(len(alive))
@@ -282,7 +282,7 @@ def test_max_connections_is_never_exceeded(url: str, limit: int, monkeypatch: py
             coordinator.records.put(f"key-{number}", b"", lease=lease)
             return f"key-{number}" in dict(coordinator.records.list("key-"))
 
-    monkeypatch.setattr(postgresql, "Connection", Counted)
+    monkeypatch.setattr(postgresql, "PostgresConnection", Counted)
     with (
         tenure.connect(f"{url}?max_connections={limit}") as coordinator,
         ThreadPoolExecutor(12) as threads,

@@ -20,12 +20,12 @@ from tests.web.support_shop import idle_worker, past, timed
 pytest.importorskip("starlette")
 from tenure.web import words
 from tenure.web.answers import ROWS_MAX, details, gauges, overview
-from tenure.web.jobs import Job, summarize
+from tenure.web.jobs import JobView, summarize
 
 pytestmark = pytest.mark.fast
 
 
-def look(coordinator: tenure.Coordinator) -> list[Job]:
+def look(coordinator: tenure.Coordinator) -> list[JobView]:
     storage = JobStorage(coordinator)
     return summarize(without_loop(read_status(storage)), storage.now(), ROWS_MAX)
 

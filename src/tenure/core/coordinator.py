@@ -10,7 +10,7 @@ from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
 from tenure.core.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
-from tenure.core.members import AsyncMembers, Members
+from tenure.core.members import AsyncGroupMembers, GroupMembers
 from tenure.core.promises import Promises
 from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
@@ -290,9 +290,9 @@ class Coordinator(CandidateVerbs):
         return self._run(backend.revoke(arguments.name(name), *which, arguments.flag(force, "force"), timeout_s))
 
     @property
-    def members(self) -> Members:
+    def members(self) -> GroupMembers:
         """The members of the raft group: ``list``, ``add``, ``remove``."""
-        return Members(self._backends)
+        return GroupMembers(self._backends)
 
     def transfer_leadership(self, to: str | None = None, *, timeout: arguments.Seconds | None = None) -> None:
         """Let another member lead the raft group. Needs the admin role. Leases are not affected.
@@ -482,9 +482,9 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         return await self._follow(_watching(self, AsyncWatch, prefix, after, extended, timeout))
 
     @property
-    def members(self) -> AsyncMembers:
+    def members(self) -> AsyncGroupMembers:
         """See ``Coordinator.members``."""
-        return AsyncMembers(self._backends)
+        return AsyncGroupMembers(self._backends)
 
     async def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
         """See ``Coordinator.close``."""

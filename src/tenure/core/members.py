@@ -11,7 +11,7 @@ from tenure.core.verbs import AsyncVerbs, Verbs, awaited
 CHANGE_TIMEOUT_S: Final = 60.0
 
 
-class Members(Verbs):
+class GroupMembers(Verbs):
     """``coordinator.members``. Changes need the admin role. They go through the raft log, one member at a time."""
 
     def list(self, *, timeout: arguments.Seconds | None = None) -> tuple[MemberInfo, ...]:
@@ -54,9 +54,9 @@ class Members(Verbs):
         return self._run(backend.change_members(node_id, False, timeout_s))
 
 
-class AsyncMembers(AsyncVerbs):
-    """The verbs of ``Members`` as coroutines."""
+class AsyncGroupMembers(AsyncVerbs):
+    """The methods of ``GroupMembers`` as coroutines."""
 
-    list = awaited(Members.list)
-    add = awaited(Members.add)
-    remove = awaited(Members.remove)
+    list = awaited(GroupMembers.list)
+    add = awaited(GroupMembers.add)
+    remove = awaited(GroupMembers.remove)

@@ -26,7 +26,7 @@ from tenure.core.values import (
     Record,
     WatchGap,
 )
-from tenure.stores.election import Registrations, StoreElection
+from tenure.stores.election import StoreElection, StoreRegistrations
 from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target
 from tenure.stores.monitor import Monitor
@@ -39,8 +39,8 @@ from tenure.stores.rules.requests import Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
-from tenure.stores.views import RecordFeed, Views
-from tenure.stores.witness import Witness
+from tenure.stores.views import StoreRecordFeed, Views
+from tenure.stores.witness import StoreWitness
 
 POLL_INTERVAL_S: Final = 5.0
 WATCH_EVERY_S: Final = 1.0
@@ -93,10 +93,10 @@ class StoreBackend(Backend):
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
-        self._registrations = Registrations(self._holding)
+        self._registrations = StoreRegistrations(self._holding)
         self._views = Views(self._rules)
         self._monitor = Monitor(self._holding)
-        loop.listeners = (self.held, self._registrations, *([Witness(self._holding)] if witness else []))
+        loop.listeners = (self.held, self._registrations, *([StoreWitness(self._holding)] if witness else []))
         if not loop.store.reuses_versions:
             loop.post(loop.call_later, FIRST_SWEEP_S, _sweep, self._holding)
 
@@ -215,7 +215,7 @@ class StoreBackend(Backend):
         def look(known: dict[str, int], pause_s: float) -> Task[Any]:
             return self._watching(functools.partial(self._views.changes, prefix.decode(), known, pause_s))
 
-        return RecordFeed(look, self._watch_every_s)
+        return StoreRecordFeed(look, self._watch_every_s)
 
     # Candidates.
 

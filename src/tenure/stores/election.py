@@ -33,7 +33,7 @@ class _Registration:
     timer: Timer | None = None
 
 
-class Registrations(LoopListener):
+class StoreRegistrations(LoopListener):
     """The candidates that this process keeps registered, by name and node id."""
 
     def __init__(self, holding: Holding) -> None:
@@ -100,7 +100,7 @@ class StoreElection:
     def __init__(
         self,
         holding: Holding,
-        registrations: Registrations,
+        registrations: StoreRegistrations,
         spec: AcquireSpec,
         strategy: Strategy,
         claim_ms: int,

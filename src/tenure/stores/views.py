@@ -194,7 +194,7 @@ class Views:
         return [*changed, *((key, None) for key in known if key not in there)]
 
 
-class RecordFeed:
+class StoreRecordFeed:
     """The position of a watch of records: the version of each. ``look`` makes the call for ``Views.changes``."""
 
     def __init__(self, look: Callable[[dict[str, int], float], Task[Any]], every_s: float) -> None:

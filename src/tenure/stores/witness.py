@@ -39,7 +39,7 @@ def free_names(rules: LeaseRules, client: str) -> Rule[None]:
         logger.info("client.process_ended client=%s leases=%d", client, leases)
 
 
-class Witness(LoopListener):
+class StoreWitness(LoopListener):
     """Meets the other processes of this machine that use the same store and namespace. Create it on any thread."""
 
     def __init__(self, holding: Holding) -> None:

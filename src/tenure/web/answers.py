@@ -9,11 +9,11 @@ from typing import Any, Final
 from tenure.core.plain import plain
 from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
 from tenure.web import words
-from tenure.web.jobs import OPEN_STATES, Job, Run, from_record
+from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record
 
 ROWS_MAX: Final = 100
 PROBLEMS_MAX: Final = 20
-_FILTERS: Final[dict[str, Callable[[Job], object]]] = {
+_FILTERS: Final[dict[str, Callable[[JobView], object]]] = {
     "all": lambda job: True,
     "problems": lambda job: job.findings,
     "running": lambda job: job.running,
@@ -21,7 +21,7 @@ _FILTERS: Final[dict[str, Callable[[Job], object]]] = {
 }
 
 Samples = Iterable[tuple[str, float | None]]
-GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
+GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
     "job_problems": (
         "How many runs or calls have this kind of problem. 0 if the job does not have it.",
         lambda job: [
@@ -61,7 +61,7 @@ GAUGES: Final[dict[str, tuple[str, Callable[[Job], Samples]]]] = {
 }
 
 
-def _row(job: Job) -> dict[str, Any]:
+def _row(job: JobView) -> dict[str, Any]:
     status, about = job.status, job.status.about
     return {
         "name": job.name,
@@ -90,7 +90,7 @@ def _problem(finding: Diagnosis, now: float) -> dict[str, Any]:
     return {**finding._asdict(), "run": finding.run and from_record(finding.run, now)}
 
 
-def overview(jobs: Sequence[Job], now: float, search: str, show: str) -> Any:
+def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any:
     """The first jobs whose names contain every word of ``search``, and the most urgent problems of all jobs."""
     terms, wanted = search.lower().split(), _FILTERS.get(show, _FILTERS["all"])
     found = [job for job in jobs if wanted(job) and all(term in job.name.lower() for term in terms)]
@@ -110,7 +110,7 @@ def overview(jobs: Sequence[Job], now: float, search: str, show: str) -> Any:
     )
 
 
-def details(job: Job, now: float, run: Run | None) -> Any:
+def details(job: JobView, now: float, run: RunView | None) -> Any:
     """One job with its recent runs and its most urgent open ones. ``run`` is the one that the viewer has opened."""
     status = job.status
     workers = [{"node_id": each.node_id, "version": each.jobs.get(job.name)} for each in status.workers]
@@ -135,7 +135,7 @@ def details(job: Job, now: float, run: Run | None) -> Any:
     )
 
 
-def gauges(jobs: Sequence[Job] | None) -> str:
+def gauges(jobs: Sequence[JobView] | None) -> str:
     """In Prometheus's text format. ``jobs`` is None if they could not be read."""
     lines = ["# HELP tenure_jobs_readable 1 if the records of jobs could be read.", "# TYPE tenure_jobs_readable gauge"]
     lines.append(f"tenure_jobs_readable {int(jobs is not None)}")

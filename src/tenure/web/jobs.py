@@ -20,7 +20,7 @@ OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "r
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunView:
     """A run of any kind of job.
 
     Attributes:
@@ -59,13 +59,13 @@ def shown_state(run: RunRecord) -> str:
     return "retrying" if run.state == "waiting" and run.failing_since is not None else run.state
 
 
-def from_record(run: RunRecord, now: float) -> Run:
+def from_record(run: RunRecord, now: float) -> RunView:
     steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.steps_done]
     for name, step in run.current.steps.items():
         steps.append({"name": name, "done": step.done})
         for call in step.intents[-1:]:
             steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
-    return Run(
+    return RunView(
         run.id,
         shown_state(run),
         run.began,
@@ -87,12 +87,12 @@ def from_record(run: RunRecord, now: float) -> Run:
     )
 
 
-def _from_summary(run: Summary) -> Run:
-    return Run(run.id, run.state, run.began, run.ended, run.node_id, run.error, items=run.items or None)
+def _from_summary(run: Summary) -> RunView:
+    return RunView(run.id, run.state, run.began, run.ended, run.node_id, run.error, items=run.items or None)
 
 
 @dataclass
-class Job:
+class JobView:
     """What is derived from a job's records once for all viewers.
 
     Attributes:
@@ -109,10 +109,10 @@ class Job:
     findings: list[health.Diagnosis]
     counts: Counter[str] = field(default_factory=Counter)
     suspect: int = 0
-    urgent: list[Run] = field(default_factory=list)
-    running: Run | None = None
-    recent: list[Run] = field(default_factory=list)
-    outcomes: list[Run] = field(default_factory=list)
+    urgent: list[RunView] = field(default_factory=list)
+    running: RunView | None = None
+    recent: list[RunView] = field(default_factory=list)
+    outcomes: list[RunView] = field(default_factory=list)
 
     @property
     def name(self) -> str:
@@ -130,7 +130,7 @@ class Job:
         return "running" if self.running else "ok" if self.recent else "new"
 
     @property
-    def done(self) -> list[Run]:
+    def done(self) -> list[RunView]:
         return [run for run in self.recent if run.state == "done"]
 
     @property
@@ -140,15 +140,15 @@ class Job:
         return statistics.median(took) if took else None
 
 
-def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[Job]:
+def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[JobView]:
     """The jobs with the most urgent problems come first, and the rest keep their order."""
     jobs = [_job(status, now, runs_max) for status in statuses]
     order = {kind: place for place, kind in enumerate(health.PROBLEM_KINDS)}
     return sorted(jobs, key=lambda job: order[job.findings[0].kind] if job.findings else len(order))
 
 
-def _job(status: JobStatus, now: float, runs_max: int) -> Job:
-    job = Job(
+def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
+    job = JobView(
         replace(status, open=status.open[:1]), health.findings(status, now), Counter(map(shown_state, status.open))
     )
     job.suspect = sum(run.suspect_since is not None for run in status.open)

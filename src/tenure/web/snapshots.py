@@ -13,7 +13,7 @@ from tenure.jobs.status import read_status
 from tenure.jobs.storage import JobStorage
 from tenure.web.answers import ROWS_MAX
 from tenure.web.holders import read_holders
-from tenure.web.jobs import Job, summarize
+from tenure.web.jobs import JobView, summarize
 
 T = TypeVar("T")
 
@@ -94,10 +94,10 @@ class Snapshots:
         """None on a store."""
         return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
 
-    async def jobs_for_scrape(self, timeout_s: float) -> list[Job] | None:
+    async def jobs_for_scrape(self, timeout_s: float) -> list[JobView] | None:
         """None if the jobs cannot be read. An earlier picture stands in for a slow reading, but never during an outage."""
 
-        async def read() -> tuple[float, list[Job]] | None:
+        async def read() -> tuple[float, list[JobView]] | None:
             try:
                 return await asyncio.wait_for(self.jobs.get(), timeout_s)
             except asyncio.TimeoutError:
@@ -109,7 +109,7 @@ class Snapshots:
             return None
         return found[1] if found is not None and ready else None
 
-    async def _read_jobs(self) -> tuple[float, list[Job]]:
+    async def _read_jobs(self) -> tuple[float, list[JobView]]:
         # Work that is done while a long listing is read must not look late.
         now = self.storage.now()
         statuses = await read_status(self.storage)

@@ -14,7 +14,7 @@ from tenure.core.runtime.env import boot_clock
 CHARGE_S = 0.025
 
 
-class Call(NamedTuple):
+class ChargeRequest(NamedTuple):
     """One request, and the boot-clock time of its arrival."""
 
     customer: int
@@ -32,7 +32,7 @@ class Count(NamedTuple):
     repeats: int
 
 
-def count(calls: list[Call], customers: int) -> Count:
+def count(calls: list[ChargeRequest], customers: int) -> Count:
     """A service charges once for each key. The customers are numbered from 1."""
     by_key = {call.key: call.customer for call in calls}
     charges = Counter(by_key.values())
@@ -49,13 +49,13 @@ class PaymentService(ThreadingHTTPServer):
 
     def __init__(self, withheld: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.calls: list[Call] = []
-        self.withheld_call: Call | None = None
+        self.calls: list[ChargeRequest] = []
+        self.withheld_call: ChargeRequest | None = None
         self._withheld = withheld
         self._closed = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.05,), name="tenure-demo-service", daemon=True).start()
 
-    def charge(self, call: Call) -> None:
+    def charge(self, call: ChargeRequest) -> None:
         self.calls.append(call)
         if call.customer == self._withheld and self.withheld_call is None:
             self.withheld_call = call
@@ -78,7 +78,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.charge(Call(body["customer"], self.headers["Idempotency-Key"], body["worker"], boot_clock()))
+        self.server.charge(
+            ChargeRequest(body["customer"], self.headers["Idempotency-Key"], body["worker"], boot_clock())
+        )
         self.send_response(204)
         self.end_headers()
 

@@ -26,11 +26,11 @@ JOIN_S: Final = 2.0
 RESOLVER_S: Final = 0.25
 
 
-class _Here(threading.local):
+class _IoThreadState(threading.local):
     is_io_thread = False
 
 
-_here: Final = _Here()
+_here: Final = _IoThreadState()
 
 
 class IoThread(Generic[E_co]):

@@ -23,11 +23,11 @@ EXIT_S: Final = 1.5
 _OURS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
 
 
-class _Here(threading.local):
+class _LoggingThreadState(threading.local):
     hurries = False
 
 
-_here = _Here()
+_here = _LoggingThreadState()
 
 
 def log_in_background() -> None:

@@ -52,7 +52,7 @@ _SYS_PIDFD_OPEN: Final = 434
 _mark_of_process: dict[int, int] = {}
 
 
-class Scheduler(Protocol):
+class LoopServices(Protocol):
     """What ``Neighbours`` needs besides the running event loop."""
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> object: ...
@@ -243,7 +243,7 @@ class Neighbours:
         died: called with the client ids of a process when it has ended, and all that it had started.
     """
 
-    def __init__(self, env: Scheduler, place: str, died: Callable[[list[bytes]], object]) -> None:
+    def __init__(self, env: LoopServices, place: str, died: Callable[[list[bytes]], object]) -> None:
         self._env = env
         self._loop = asyncio.get_running_loop()
         self._place = place

@@ -34,7 +34,7 @@ class Reply(NamedTuple):
         return f"HTTP {self.status}: {str(self.body.get('message', self.body) if isinstance(self.body, dict) else self.body)[:300]}"
 
 
-class Servers:
+class HttpServers:
     """Sends each request to one of several equal servers. After a failure, the next request goes to the next server.
 
     Args:
@@ -82,7 +82,7 @@ class Servers:
 
 def servers(
     hosts: str, port: int, tls: bool, authority: str | None, certificate: str | None, key: str | None
-) -> Servers:
+) -> HttpServers:
     """``hosts``: ``HOST[:PORT]``, with commas between them. The last three arguments are files."""
     if not tls and (authority or certificate or key):
         raise UsageError("a certificate is given, but the URL does not ask for TLS", "add +https to its scheme")
@@ -90,7 +90,7 @@ def servers(
     if not all(each.host for each in addresses):
         raise UsageError("the URL names no host", f"give one, such as 127.0.0.1:{port}")
     urls = [f"{'https' if tls else 'http'}://{each.host}:{each.port or port}" for each in addresses]
-    return Servers(urls, lambda: urllib3.PoolManager(1, ca_certs=authority, cert_file=certificate, key_file=key))
+    return HttpServers(urls, lambda: urllib3.PoolManager(1, ca_certs=authority, cert_file=certificate, key_file=key))
 
 
 def encoded(data: bytes) -> str:

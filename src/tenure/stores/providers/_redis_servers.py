@@ -69,7 +69,7 @@ def time_left(deadline: float) -> float:
     return left
 
 
-class Servers:
+class RedisServers:
     """The servers of one URL.
 
     Attributes:

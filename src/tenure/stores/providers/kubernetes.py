@@ -25,7 +25,7 @@ with extra("kubernetes"):
     from kubernetes.config import ConfigException, list_kube_config_contexts, load_kube_config
     from kubernetes.config.incluster_config import InClusterConfigLoader
 
-    from tenure.stores.providers._http import Reply, Servers
+    from tenure.stores.providers._http import HttpServers, Reply
 
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 PAGE: Final = 250
@@ -88,7 +88,7 @@ class KubernetesStore(Store):
             )
         self._kubernetes_namespace, self._options = found.hosts, found.options
         self._configuration: Any = None
-        self._server: Servers | None = None
+        self._server: HttpServers | None = None
         self._leases = ""
         self._allowed: set[str] = set()
 
@@ -120,7 +120,7 @@ class KubernetesStore(Store):
                     f"no cluster is configured: {reason}", "mount the pod's service account, or set KUBECONFIG"
                 ) from None
             self._leases = f"/apis/coordination.k8s.io/v1/namespaces/{self._kubernetes_namespace or default}/leases"
-            self._server = Servers(
+            self._server = HttpServers(
                 [configuration.host.rstrip("/")], lambda: RESTClientObject(configuration).pool_manager
             )
         self.read("root", timeout)

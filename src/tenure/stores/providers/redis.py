@@ -19,7 +19,7 @@ from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
 from tenure.stores.providers._redis_script import DIGEST, SCRIPT
-from tenure.stores.providers._redis_servers import Servers, address_of, ask, send, time_left
+from tenure.stores.providers._redis_servers import RedisServers, address_of, ask, send, time_left
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
 with extra("redis"):
@@ -82,7 +82,7 @@ class RedisStore(Store):
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
-        self._servers = Servers(url)
+        self._servers = RedisServers(url)
         self._key = f"tenure:{namespace}".encode()
         # With Sentinel, the script refuses to run until the primary's current replicas have been confirmed.
         self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY

@@ -45,7 +45,7 @@ class Stamp(NamedTuple):
     wall: float
 
 
-class Holder(NamedTuple):
+class StoredHolder(NamedTuple):
     """One lease on a name. PostgreSQL's ``tenure_fence`` reads ``token`` and ``ended``.
 
     Attributes:
@@ -78,7 +78,7 @@ class Holder(NamedTuple):
     ended: bool = False
 
 
-class Waiter(NamedTuple):
+class StoredWaiter(NamedTuple):
     id: str
     node: str
     client: str = ""
@@ -116,7 +116,7 @@ class Candidate(NamedTuple):
     failed: int = 0
 
 
-class Event(NamedTuple):
+class StoredEvent(NamedTuple):
     """Something that happened to a lease.
 
     Events are most of a document but are rarely read, so each is stored as one line of text, which is built only once.
@@ -136,7 +136,7 @@ class Event(NamedTuple):
         return f"{self.number} {self.kind} {self.at:.6f} {self.slot} {self.token} {self.reason} {version} {self.node}"
 
     @classmethod
-    def parse(cls, line: str) -> Event:
+    def parse(cls, line: str) -> StoredEvent:
         number, kind, at, slot, token, reason, version, node = line.split(" ", 7)
         worker_version = unquote(version[1:]) if version else None
         return cls(int(number), cast(EventKind, kind), float(at), int(slot), int(token), reason, worker_version, node)
@@ -186,17 +186,17 @@ class NameBody(Body):
         claimed: when a candidate first claimed the free name.
         elected: the token of the last grant to a candidate.
         revocations: the newest revocations by id, each with the tokens of the leases that it ended.
-        events: the newest events, as ``Event.line`` writes them.
+        events: the newest events, as ``StoredEvent.line`` writes them.
         newest_event: the number of the last event.
         dropped_event: the number of the last event that no longer fits.
     """
 
     token: int = 0
     epoch: str = ""
-    holders: tuple[Holder, ...] = ()
+    holders: tuple[StoredHolder, ...] = ()
     unsettled: tuple[Unsettled, ...] = ()
     former: tuple[FormerHolder, ...] = ()
-    waiters: tuple[Waiter, ...] = ()
+    waiters: tuple[StoredWaiter, ...] = ()
     turn: Stamp | None = None
     candidates: tuple[Candidate, ...] = ()
     revision: int = 0

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from tenure.core.arguments import AcquireSpec
 from tenure.stores.rules import waiters
-from tenure.stores.rules.bodies import Event, Holder, NameBody, Waiter
+from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredHolder, StoredWaiter
 from tenure.stores.rules.documents import EVERYBODY, Blocked, Draft
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
@@ -105,7 +105,7 @@ class GrantRules:
                 {each.node: 1 / each.renew_every for each in done.body.holders if each.renew_every}.values()
             )
         if request.spec.wait_ms:
-            earlier = map(Event.parse, reversed(done.body.events))
+            earlier = map(StoredEvent.parse, reversed(done.body.events))
             hold.previous = next(
                 (each for each in earlier if each.slot == entry.slot and each.token != entry.token), None
             )
@@ -149,16 +149,18 @@ class GrantRules:
             yield EndTransactions(NAMES + name, expired)
         return Refusal("fenced", min((left_s for left_s in left.values() if left_s > 0), default=float("inf")))
 
-    def _stands(self, request: Acquisition, entry: Holder, epoch: str) -> bool:
+    def _stands(self, request: Acquisition, entry: StoredHolder, epoch: str) -> bool:
         """Whether a grant was written in time, and in the epoch whose grace period its caller had waited for."""
         chosen_at, cleared = request.tokens.get(entry.token, (0.0, None))
         return cleared == epoch and self._documents.clock() - chosen_at < CONFIRM_S
 
-    def _abandon(self, body: NameBody, entry: Holder) -> None:
+    def _abandon(self, body: NameBody, entry: StoredHolder) -> None:
         self._names.drop(body, entry)
         self._names.add_event(body, "released", entry, "abandoned")
 
-    def _grant(self, request: Acquisition, wait: bool, epoch: str | None, draft: Draft[NameBody]) -> Holder | Refusal:
+    def _grant(
+        self, request: Acquisition, wait: bool, epoch: str | None, draft: Draft[NameBody]
+    ) -> StoredHolder | Refusal:
         body = draft.body
         if draft.seen.epoch != epoch:
             return Refusal("again")
@@ -171,7 +173,7 @@ class GrantRules:
         refusal = self._refusal(request, draft) or (request.veto and request.veto(draft))
         if refusal and wait:
             request.queued = True
-            waiters.join(draft, Waiter(request.id, request.node, request.client))
+            waiters.join(draft, StoredWaiter(request.id, request.node, request.client))
             return refusal
         if body.unsettled and not refusal:
             return Refusal("unsettled")
@@ -183,7 +185,7 @@ class GrantRules:
             return refusal
         return self._add_holder(request, draft)
 
-    def _add_holder(self, request: Acquisition, draft: Draft[NameBody]) -> Holder:
+    def _add_holder(self, request: Acquisition, draft: Draft[NameBody]) -> StoredHolder:
         documents, body, spec = self._documents, draft.body, request.spec
         check_room(draft, GROWTH_MAX_BYTES)
         taken = {each.slot for each in body.holders}
@@ -193,7 +195,7 @@ class GrantRules:
         ]
         lease_s = spec.lease_ms / 1000
         client = request.client if spec.free_early else ""
-        mine = Holder(
+        mine = StoredHolder(
             request.id,
             token=documents.number_after(body.token),
             slot=request.slots[0],

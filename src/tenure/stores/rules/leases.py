@@ -11,7 +11,7 @@ from tenure.core.errors import LossReason
 from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
-from tenure.stores.rules.bodies import Event, Holder, NameBody, RecordBody, Stamp
+from tenure.stores.rules.bodies import NameBody, RecordBody, Stamp, StoredEvent, StoredHolder
 from tenure.stores.rules.documents import EVERYBODY, Changed, Documents, Draft
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.names import (
@@ -65,7 +65,7 @@ class Hold:
     """
 
     name: str
-    entry: Holder
+    entry: StoredHolder
     granted_at: float
     end: float
     deadline: float
@@ -73,13 +73,13 @@ class Hold:
     writes: Counter[str] = field(default_factory=Counter)
     written: dict[str, LastWrite] = field(default_factory=dict)
     renewals_per_s: float = 0.0
-    previous: Event | None = None
+    previous: StoredEvent | None = None
     released: bool = False
     release_event: int = 0
     gone: bool = False
 
 
-def _rivals(body: NameBody, mine: Holder) -> list[Holder]:
+def _rivals(body: NameBody, mine: StoredHolder) -> list[StoredHolder]:
     return [each for each in body.holders if each.slot == mine.slot or 1 in (each.max_leaders, mine.max_leaders)]
 
 
@@ -106,7 +106,7 @@ class LeaseRules:
         """Confirm a lease, and make it last at least ``seconds`` from now. Returns why it is over, if it is."""
         clock = self.documents.clock
 
-        def edit(draft: Draft[NameBody]) -> tuple[Holder, float] | LossReason:
+        def edit(draft: Draft[NameBody]) -> tuple[StoredHolder, float] | LossReason:
             now = clock()
             mine = self._live_entry(hold, draft)
             if isinstance(mine, LossReason):
@@ -198,7 +198,7 @@ class LeaseRules:
 
         return (yield from self.names.change(hold.name, edit)).value
 
-    def _live_entry(self, hold: Hold, draft: Draft[NameBody]) -> Holder | LossReason:
+    def _live_entry(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | LossReason:
         if hold.released or self.documents.clock() >= hold.deadline:
             return LossReason.EXPIRED
         mine = holder(draft.body, hold.entry.id) or self._come_back(hold, draft)
@@ -206,13 +206,13 @@ class LeaseRules:
             return LossReason.REVOKED if was_revoked(draft.body, hold.entry.token) else LossReason.NOT_HELD
         return mine
 
-    def _rewrite(self, hold: Hold, body: NameBody, mine: Holder) -> Holder:
+    def _rewrite(self, hold: Hold, body: NameBody, mine: StoredHolder) -> StoredHolder:
         """Update the holder's own entry. This drops the notes of writes that have ended, so no later write may build on them."""
         hold.written = {}
         self._prevail(body, mine)
         return update(body, mine._replace(used=True, writes=tuple(hold.writes)))
 
-    def _come_back(self, hold: Hold, draft: Draft[NameBody]) -> Holder | None:
+    def _come_back(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | None:
         """Write back a holder that the store has lost, unless the name was granted since: the grace period may be off or skipped."""
         body, mine = draft.body, hold.entry
         if draft.seen.epoch in (hold.epoch, body.epoch) or was_revoked(body, mine.token):
@@ -224,7 +224,7 @@ class LeaseRules:
         body.token = max(body.token, mine.token)
         return mine
 
-    def _prevail(self, body: NameBody, mine: Holder) -> None:
+    def _prevail(self, body: NameBody, mine: StoredHolder) -> None:
         """Drop older rivals. They had ended before this lease was granted, so only a store that lost writes can list them."""
         for other in _rivals(body, mine):
             if other.token < mine.token:
@@ -233,7 +233,7 @@ class LeaseRules:
     def _end(
         self,
         draft: Draft[NameBody],
-        entry: Holder,
+        entry: StoredHolder,
         outcome: Outcome,
         keep: Stamp | None,
         abort_after: Stamp | None = None,

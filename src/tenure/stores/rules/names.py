@@ -9,7 +9,16 @@ from typing import Final, Literal, TypeVar
 from tenure.core.arguments import read_metadata
 from tenure.core.errors import ProtocolError, Unavailable
 from tenure.core.values import EventKind, version_in
-from tenure.stores.rules.bodies import Event, FormerHolder, Holder, NameBody, RecordBody, Stamp, Unsettled, decode
+from tenure.stores.rules.bodies import (
+    FormerHolder,
+    NameBody,
+    RecordBody,
+    Stamp,
+    StoredEvent,
+    StoredHolder,
+    Unsettled,
+    decode,
+)
 from tenure.stores.rules.contention import PAUSE_MAX_S
 from tenure.stores.rules.documents import Changed, Documents, Draft, refused
 from tenure.stores.rules.requests import Rule
@@ -43,21 +52,21 @@ def check_room(draft: Draft[NameBody], limit: int) -> None:
         raise _Full
 
 
-def holder(body: NameBody, acquisition: str) -> Holder | None:
+def holder(body: NameBody, acquisition: str) -> StoredHolder | None:
     for each in body.holders:
         if each.id == acquisition:
             return each
     return None
 
 
-def update(body: NameBody, entry: Holder) -> Holder:
+def update(body: NameBody, entry: StoredHolder) -> StoredHolder:
     """Replace the holder that has the same id."""
     body.holders = tuple([entry if each.id == entry.id else each for each in body.holders])
     return entry
 
 
-def events(body: NameBody) -> list[Event]:
-    return [Event.parse(line) for line in body.events]
+def events(body: NameBody) -> list[StoredEvent]:
+    return [StoredEvent.parse(line) for line in body.events]
 
 
 def was_revoked(body: NameBody, token: int) -> bool:
@@ -77,7 +86,7 @@ class Names:
 
     # Edits.
 
-    def add_event(self, body: NameBody, kind: EventKind, entry: Holder, reason: str = "") -> None:
+    def add_event(self, body: NameBody, kind: EventKind, entry: StoredHolder, reason: str = "") -> None:
         documents = self._documents
         number = body.newest_event = documents.number_after(body.newest_event)
         version = version_in(read_metadata(entry.metadata.encode())) if kind == "granted" and entry.metadata else None
@@ -85,12 +94,12 @@ class Names:
         if kind in ("expired", "vacated"):
             # Nobody may have looked at the name since.
             at = max(body.at, min(at, entry.stamp.store))
-        event = Event(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
+        event = StoredEvent(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
         if len(body.events) >= EVENTS_KEPT:
             body.dropped_event, body.events = int(body.events[0].partition(" ")[0]), body.events[1:]
         body.events += (event.line(),)
 
-    def drop(self, body: NameBody, entry: Holder, abort_after: Stamp | None = None) -> None:
+    def drop(self, body: NameBody, entry: StoredHolder, abort_after: Stamp | None = None) -> None:
         """Free a holder's slot. Its record writes must be settled, and its fenced transactions must end, before the next grant.
 
         The transactions may be aborted when ``abort_after`` is over, which by default is when the lease would have expired.
@@ -99,12 +108,12 @@ class Names:
         if not entry.ended:
             self._retire(body, entry, abort_after)
 
-    def end_but_keep_slot(self, body: NameBody, entry: Holder, until: Stamp, abort_after: Stamp | None) -> None:
+    def end_but_keep_slot(self, body: NameBody, entry: StoredHolder, until: Stamp, abort_after: Stamp | None) -> None:
         """End a lease whose ``min_lease_time`` is not over yet."""
         self._retire(body, entry, abort_after)
         update(body, entry._replace(stamp=until, ended=True, writes=(), renew_every=0.0, minimum=None))
 
-    def _retire(self, body: NameBody, entry: Holder, abort_after: Stamp | None) -> None:
+    def _retire(self, body: NameBody, entry: StoredHolder, abort_after: Stamp | None) -> None:
         if entry.writes:
             body.unsettled += tuple(Unsettled(key, entry.token) for key in entry.writes)
         if self._fences:
@@ -122,7 +131,7 @@ class Names:
         if body.candidates:
             body.candidates = tuple(each for each in body.candidates if left(each.stamp) > 0)
 
-    def count(self, body: NameBody, entry: Holder, counter: Counter) -> None:
+    def count(self, body: NameBody, entry: StoredHolder, counter: Counter) -> None:
         """If the holder is a candidate, record that its run has started, completed or failed."""
         for index, candidate in enumerate(body.candidates):
             if candidate.node == entry.node:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tenure.stores.rules.bodies import Event, NameBody, Waiter
+from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
 from tenure.stores.rules.documents import EVERYBODY, Documents, Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES, has_room
 
@@ -20,14 +20,14 @@ def is_first(body: NameBody, acquisition: str) -> bool:
     return bool(body.waiters) and body.waiters[0].id == acquisition
 
 
-def join(draft: Draft[NameBody], waiter: Waiter) -> None:
+def join(draft: Draft[NameBody], waiter: StoredWaiter) -> None:
     """A caller that finds the queue full waits outside it, and tries again with each poll."""
     body = draft.body
     if waiter not in body.waiters and len(body.waiters) < WAITERS_MAX and has_room(draft, NOTES_MAX_BYTES):
         body.waiters += (waiter,)
 
 
-def leave(body: NameBody, leaves: Callable[[Waiter], bool]) -> None:
+def leave(body: NameBody, leaves: Callable[[StoredWaiter], bool]) -> None:
     if body.waiters:
         if leaves(body.waiters[0]):
             body.turn = None
@@ -45,7 +45,7 @@ def call_next(documents: Documents, draft: Draft[NameBody]) -> None:
     if body.holders and len(body.holders) >= min(each.max_leaders for each in body.holders):
         return
     if body.waiters and body.turn is None:
-        expired = bool(body.events) and Event.parse(body.events[-1]).kind in ("expired", "vacated")
+        expired = bool(body.events) and StoredEvent.parse(body.events[-1]).kind in ("expired", "vacated")
         body.turn = documents.stamp(TURN_AFTER_EXPIRY_S if expired else TURN_S)
     wake_first(draft)
     if body.candidates:

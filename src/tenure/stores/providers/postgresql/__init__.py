@@ -19,7 +19,7 @@ from tenure.core.promises import Promises
 from tenure.stores.connections import Connections, share
 from tenure.stores.providers.postgresql import epoch, schema, settings
 from tenure.stores.providers.postgresql.batch import Batch
-from tenure.stores.providers.postgresql.connection import Cancelled, Connection, RolledBack, Rows, parse_url
+from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
@@ -74,7 +74,7 @@ class PostgresStore(Store):
         self._hosts = str(given.get("host", "")).count(",") + 1
         if self._hosts > 1:
             self._options.setdefault("target_session_attrs", "read-write")
-        self._connections = Connections(self._connect, Connection.close)
+        self._connections = Connections(self._connect, PostgresConnection.close)
         self._closing = threading.Event()
         self._activity = threading.Condition()
         self._statements = 0
@@ -202,8 +202,10 @@ class PostgresStore(Store):
         with self._activity:
             self._activity.wait_for(lambda: not self._statements, _CLOSE_WAIT_S)
 
-    def _connect(self, timeout: float) -> Connection:
-        return Connection({"connect_timeout": math.ceil(share(timeout, self._hosts)), **self._options}, self._closing)
+    def _connect(self, timeout: float) -> PostgresConnection:
+        return PostgresConnection(
+            {"connect_timeout": math.ceil(share(timeout, self._hosts)), **self._options}, self._closing
+        )
 
     def _run(self, sql: str, deadline: float, *values: str | bytes) -> Rows:
         """Run one transaction. ``Unavailable`` and ``UsageError`` mean that it had no effect."""

@@ -76,7 +76,7 @@ def _host_parameters(hosts: list[str]) -> list[str]:
     return [f"host={quote(names, safe='')}"] * bool(hosts) + [f"port={ports}"] * any(found)
 
 
-class Connection:
+class PostgresConnection:
     """A connection for one thread at a time. Close it after any error other than ``RolledBack`` or ``Cancelled``.
 
     Args:

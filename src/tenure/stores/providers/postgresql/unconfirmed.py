@@ -19,7 +19,7 @@ _FORGET_AFTER_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Write:
+class UnconfirmedWrite:
     """A durable swap: its key, the version that it expected, and when it was sent, by the monotonic clock."""
 
     key: str
@@ -32,17 +32,17 @@ class Unconfirmed:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._by_key: dict[str, set[Write]] = {}
+        self._by_key: dict[str, set[UnconfirmedWrite]] = {}
 
-    def add(self, swaps: Iterable[Swap]) -> list[Write]:
+    def add(self, swaps: Iterable[Swap]) -> list[UnconfirmedWrite]:
         """Note swaps before they are sent, because another thread may read their keys before this one learns the outcome."""
-        writes = [Write(swap.key, swap.version, time.monotonic()) for swap in swaps]
+        writes = [UnconfirmedWrite(swap.key, swap.version, time.monotonic()) for swap in swaps]
         with self._lock:
             for write in writes:
                 self._by_key.setdefault(write.key, set()).add(write)
         return writes
 
-    def remove(self, writes: Iterable[Write]) -> None:
+    def remove(self, writes: Iterable[UnconfirmedWrite]) -> None:
         """Forget writes whose outcome is known."""
         with self._lock:
             for write in writes:
@@ -51,12 +51,12 @@ class Unconfirmed:
                 if not remaining:
                     self._by_key.pop(write.key, None)
 
-    def possibly_visible(self, versions: Iterable[tuple[str, object]]) -> list[Write]:
+    def possibly_visible(self, versions: Iterable[tuple[str, object]]) -> list[UnconfirmedWrite]:
         """Return the writes that may have happened, given the keys and versions that were just seen."""
         with self._lock:
             return [write for key, seen in versions for write in self._by_key.get(key, ()) if write.expected != seen]
 
-    def replicated(self, visible: list[Write], read_at: float) -> None:
+    def replicated(self, visible: list[UnconfirmedWrite], read_at: float) -> None:
         """Note a synchronous commit after the read that found ``visible``, which was sent at ``read_at``."""
         with self._lock:
             old = [each for key in self._by_key.values() for each in key if each.sent < read_at - _FORGET_AFTER_S]
