@@ -3,7 +3,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 5m
 tests:
-  - name: a daily run that no scrape sees, and that the store forgets after ten minutes, is fine until it stops
+  - name: a daily run that no scrape sees, and whose record expires after ten minutes, is fine until it stops
     interval: 5m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x620}

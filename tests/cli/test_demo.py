@@ -54,7 +54,7 @@ def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scrat
     assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
     assert summary["repeats"] >= 1
     assert set(summary["takeover_ms"]) == {"raft_leader_killed", "worker_killed"}
-    for told in ("kill -9 of the raft leader", "is back", "goes on at customer 40, with the same idempotency key"):
+    for told in ("kill -9 of the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
         assert told in result.stderr
     assert "\x1b" not in result.stderr, "plain where it is no terminal"
     assert list(tmp_path.iterdir()) == []

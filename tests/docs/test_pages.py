@@ -66,7 +66,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     },
     "once": {"gate": ["ALTER TABLE orders ADD COLUMN paid_at", "ready"], "marker": ["Migrated", "AlreadyApplied"]},
     "schedules": {
-        "every": ["report of a time in UTC led: report"],
+        "every": ["report scheduled in UTC led: report"],
         "asyncio": ["indexed"],
         "control": ["completed by this process: True"],
     },

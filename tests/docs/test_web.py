@@ -40,7 +40,7 @@ def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_p
         Reader(tmp_path, ports_of(tenure_group)) as reader,
         httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client,
     ):
-        the_one_of([reader.start(typed("docs/web.md", "tenure web") + f" --listen {address}")], "the page is")
+        the_one_of([reader.start(typed("docs/web.md", "tenure web") + f" --listen {address}")], "the dashboard is at")
         url = f"http://{address}/api/overview"
         for role, password in (("viewer", "look"), ("admin", "act")):
             assert client.get(url, auth=(role, password)).json()["role"] == role

@@ -44,7 +44,7 @@ def test_once_runs_its_command_once(url: str) -> None:
 
 def test_command_for_raft_nodes_says_so(url: str) -> None:
     refused = command("status")
-    assert (refused.returncode, "needs the addresses of raft nodes" in refused.stderr) == (2, True)
+    assert (refused.returncode, "needs the addresses of Raft nodes" in refused.stderr) == (2, True)
 
 
 def test_page_shows_leases_and_promises(url: str) -> None:

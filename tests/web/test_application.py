@@ -157,7 +157,7 @@ def test_the_command_says_where_its_page_is(tenure_group: NodeGroup, tmp_path: P
     process = start(["web", "--connect", tenure_group.endpoints, "--listen", address, access], tmp_path)
     try:
         assert process.stdout is not None
-        assert process.stdout.readline() == f"tenure: the page is http://{address}\n"
+        assert process.stdout.readline() == f"tenure: the dashboard is at http://{address}\n"
         eventually(lambda: answers(f"http://{address}/healthz"), 20.0, "it serves")
     finally:
         process.terminate()

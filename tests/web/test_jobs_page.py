@@ -46,7 +46,7 @@ def row(name: str) -> str:
 
 def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
-    browser.sees("#verdict.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
+    browser.sees("#headline.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
     browser.sees(
         "#problems",
         "exchange-rates",
@@ -123,7 +123,7 @@ def test_run_opens_to_its_error_attempts_and_steps(browser: Browser, busy: str) 
     assert browser.text("#news") == "", "Enter goes back"
 
 
-def test_admin_steers_after_questions_that_say_what_it_costs(
+def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     browser: Browser, own: tuple[tenure.Coordinator, str]
 ) -> None:
     coordinator, url = own
@@ -135,12 +135,12 @@ def test_admin_steers_after_questions_that_say_what_it_costs(
     def mail(run: Any, calls: bool) -> None:
         results.append(run.step("send", lambda key: 1 / 0) if calls else int(run.id))
 
-    def confirm(label: str, cost: str, verb: str, news: str, near: str = "") -> None:
+    def confirm(label: str, message: str, confirm_label: str, news: str, near: str = "") -> None:
         browser.press(label, near)
-        browser.sees("#confirm-text", cost)
+        browser.sees("#confirm-text", message)
         if label == "It happened":
             browser.driver.find_element("id", "result").send_keys('"id-7"')
-        browser.press(verb)
+        browser.press(confirm_label)
         browser.sees("#news", news)
 
     # Only a worker registers a schedule, which "Run now" needs.
@@ -202,9 +202,9 @@ def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(brow
         schedule = tenure.scheduled(coordinator, "report", every=0.5)(lambda due: 1 / divisors[-1])
         with schedule, serving(coordinator) as url:
             browser.open(url, VIEWER)
-            browser.sees("#verdict.good", "Your job ran")
+            browser.sees("#headline.good", "Your job ran")
             divisors.append(0)
-            browser.sees("#verdict.bad", "1 of 1 job needs you")
+            browser.sees("#headline.bad", "1 of 1 job needs you")
             browser.sees("#problems", "ZeroDivisionError")
     browser.sees("#outage", "does not reach its server", "out of date")
     assert browser.text("main.stale")

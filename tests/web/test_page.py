@@ -48,7 +48,7 @@ def test_who_leads_since_when_and_who_before(browser: Browser, url: str, admin: 
     assert all(lease and lease.release() for lease in leases)
 
 
-def test_an_admin_revokes_after_a_question_that_says_what_it_costs(
+def test_revocation_asks_for_confirmation_and_explains_its_effect(
     browser: Browser, url: str, admin: tenure.Coordinator
 ) -> None:
     lease = admin.acquire("stuck", node_id="worker-7", lease_time=60)
@@ -154,7 +154,7 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
     try:
         with idle_worker(admin, "web-1", [f"report-{number}" for number in range(1000)]):
             browser.open(url, VIEWER)
-            browser.sees("#verdict", "25 of 1,000 jobs need you")
+            browser.sees("#headline", "25 of 1,000 jobs need you")
         browser.is_smooth()
         browser.type("/")
         browser.type("report-777")

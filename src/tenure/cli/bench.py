@@ -100,7 +100,7 @@ def execute(args: argparse.Namespace) -> int:
         (
             stage.title,
             found["names_per_s"],
-            *(found[verb][key] for verb in ("acquire_ms", "release_ms") for key in ("p50", "p99", "max")),
+            *(found[operation][key] for operation in ("acquire_ms", "release_ms") for key in ("p50", "p99", "max")),
         )
         for stage, found in zip(stages, results, strict=True)
     ]

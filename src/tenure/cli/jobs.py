@@ -1,4 +1,4 @@
-"""``jobs``: show jobs and their problems, and give operators' commands."""
+"""``jobs``: show jobs and their problems, and run operator commands."""
 
 from __future__ import annotations
 

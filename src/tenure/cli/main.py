@@ -28,23 +28,23 @@ FLUSH_S = 1.0
 
 COMMANDS: dict[str, str] = {
     "demo": "watch a job bill customers while its workers are killed",
-    "node": "run one node of a raft group",
+    "node": "run one node of a Raft group",
     "init": "prepare a store, such as PostgreSQL or Redis",
     "lock": "run a command while holding a name",
-    "once": "run a command once in the life of the raft group",
-    "status": "show the members, the raft leader, and whether it has a majority",
+    "once": "run a command once in the life of the Raft group",
+    "status": "show the members, the Raft leader, and whether it has a majority",
     "leases": "show who holds what",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
     "doctor": "find what will go wrong, and how to prevent it",
-    "bench": "measure how fast the raft group grants names",
+    "bench": "measure how fast the Raft group grants names",
     "web": "serve the dashboard for jobs and leases, and its metrics",
     "revoke": "end a lease that someone else holds",
-    "members": "list, add or remove members of the raft group",
-    "transfer": "let another member lead the raft group",
+    "members": "list, add or remove members of the Raft group",
+    "transfer": "let another member lead the Raft group",
     "snapshot": "save, inspect or restore a backup",
     "recover": "continue with a surviving node after the majority is lost for good",
 }
-# These need a raft group, and lie in the package ``group``.
+# These need a Raft group, and lie in the package ``group``.
 OF_RAFT_GROUP = ("node", "status", "members", "transfer", "snapshot", "recover")
 # These run a command of the user's, which follows "--".
 TAKES_COMMAND = ("lock", "once")
@@ -181,7 +181,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
     args.rest = rest
     if command in OF_RAFT_GROUP and isinstance(getattr(args, "connect", None), str):
         raise UsageError(
-            f"{name} needs the addresses of raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
+            f"{name} needs the addresses of Raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
         )
     if rest is not None and command not in TAKES_COMMAND:
         raise UsageError(f"{name} takes no command after --", f"'{prog} {name} --help' shows what is accepted")

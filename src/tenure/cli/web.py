@@ -1,4 +1,4 @@
-"""``tenure web``: serve the web application for a raft group or a store."""
+"""``tenure web``: serve the web application for a Raft group or a store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ resolve doubts, revoke leases and move the Raft leadership. The same server has 
 EXAMPLE = """
 examples:
   TENURE_ADMIN_PASSWORD=… {prog} web --connect 127.0.0.1:7101,127.0.0.1:7102
-  {prog} web --connect 127.0.0.1:7101 --insecure  # everybody who reaches the page may look
+  {prog} web --connect 127.0.0.1:7101 --insecure  # read-only access without a password
 """
 HERE: Final = Address("127.0.0.1", 8101)
 
@@ -28,11 +28,16 @@ def declare(parser: Parser) -> None:
         (
             *CLIENT,
             Option(
-                "--listen", "address of the page", Address.parse, HERE, metavar="HOST:PORT", named="TENURE_WEB_LISTEN"
+                "--listen",
+                "address of the dashboard",
+                Address.parse,
+                HERE,
+                metavar="HOST:PORT",
+                named="TENURE_WEB_LISTEN",
             ),
             Option(
                 "--viewer-password",
-                "password of the user viewer, who may look; better set the variable",
+                "password of the read-only user viewer; better set the variable",
                 str,
                 metavar="TEXT",
             ),
@@ -42,7 +47,7 @@ def declare(parser: Parser) -> None:
                 str,
                 metavar="TEXT",
             ),
-            Option("--insecure", "let everybody look without a password", named="TENURE_WEB_INSECURE"),
+            Option("--insecure", "allow read-only access without a password", named="TENURE_WEB_INSECURE"),
             Option(
                 "--metrics-names",
                 "names whose holders /metrics shows, separated by commas",
@@ -63,6 +68,6 @@ def execute(args: argparse.Namespace) -> int:
             insecure=args.insecure,
             metrics_names=args.metrics_names,
         )
-        BackgroundWriter("stdout").write(f"tenure: the page is http://{args.listen}\n")
+        BackgroundWriter("stdout").write(f"tenure: the dashboard is at http://{args.listen}\n")
         serve(page, args.listen, args.log_level)
     return 0

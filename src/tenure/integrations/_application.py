@@ -131,10 +131,10 @@ class Application(ABC):
         An ``async def`` takes no argument. It is cancelled when the process leads no more.
         A ``def`` runs on a thread, and gets a ``threading.Event``. It must return soon after that is set.
 
-        If the function returns, the process goes on leading. If it raises, the process steps down and tries again after a pause.
+        If the function returns, the process remains the leader. If it raises, the process steps down and retries after a pause.
 
         Args:
-            lease_time: seconds until another process goes on after a machine died. The lease is renewed.
+            lease_time: seconds until another process takes over after a machine died. The lease is renewed.
 
         Raises:
             UsageError: a bad argument, or a function with other parameters.
@@ -168,7 +168,7 @@ class Application(ABC):
                 f"{name!r} is declared after the work has started, so it would never run", "import its module earlier"
             )
         if name in self._names:
-            raise UsageError(f"{name!r} is declared twice", "give each job, schedule and leader a name of its own")
+            raise UsageError(f"{name!r} is declared twice", "use a different name for each job, schedule and leader")
         self._names.append(name)
 
     def _wrapped(self, function: Any) -> Any:

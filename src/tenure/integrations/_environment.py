@@ -53,7 +53,7 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
     if not target:
         raise UsageError(
             f"{CONNECT.variable} is not set",
-            "set it to your store's URL, to raft nodes, or to sqlite:///tenure.db for a try",
+            "set it to your store's URL, to Raft nodes, or to sqlite:///tenure.db to try it out",
         )
     if callable(target):
         if settings.get("NAMESPACE"):

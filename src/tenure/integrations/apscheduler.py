@@ -48,7 +48,7 @@ NAME: Final = "apscheduler"
 DEFAULT_GRACE_S: Final = 1
 # The longest wait for a leader that does not count against that default.
 FAILOVER_S: Final = 60.0
-# How often a leader that steps down looks whether its jobs have ended.
+# How often a leader that steps down checks whether its jobs have ended.
 LOOK_S: Final = 0.02
 # How often the leader deletes old records, and how old these are at least.
 SWEEP_S: Final = 600.0
@@ -65,7 +65,7 @@ class _LeaderMixin(BaseScheduler):
             None: connect as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says.
         leader_name: the name that is led: one for all schedulers that share their jobs.
         leader_options: by default a lease of 10 s. That is how long jobs wait after the leader's machine died.
-        refresh: seconds after which the leader looks for jobs that other processes have added.
+        refresh: seconds after which the leader polls for jobs that other processes have added.
         *args, **kwargs: as of the scheduler of APScheduler.
     """
 
@@ -100,7 +100,7 @@ class _LeaderMixin(BaseScheduler):
         self._latch_lock = threading.RLock()
         self._closing: LeaderLatch | None = None
         self._in_round = False
-        # APScheduler alone would have handed out at once what became due after this time.
+        # APScheduler alone would immediately have submitted the jobs that became due after this time.
         self._on_time_since = 0.0
         self._stepped_down = self._complained = self._swept = -math.inf
         # By store and id: when a job in memory was added or changed.
@@ -122,7 +122,7 @@ class _LeaderMixin(BaseScheduler):
         given = inspect.signature(super().add_job).bind(*args, **kwargs).arguments
         alias = given.get("jobstore", "default")
         if not given.get("id") and (self._in_memory(alias) or (alias == "default" and alias not in self._jobstores)):
-            hint = 'give it the same id in every process, such as id="report", or add a shared job store first'
+            hint = 'pass the same id in every process, such as id="report", or add a shared job store first'
             raise UsageError("a job in the memory store has no id, so each process would run its own copy", hint)
         job = super().add_job(*args, **kwargs)
         self._is_listed(job, alias)
@@ -193,7 +193,7 @@ class _LeaderMixin(BaseScheduler):
         """Take part in the election if this scheduler can hand out jobs. Returns the lease if it leads."""
         with self._latch_lock:
             if self.state == STATE_PAUSED and self._latch is not None and self._latch.is_leader and self._busy():
-                # Nobody else can lead before these jobs end, so ``resume`` may go on at once.
+                # Nobody else can lead before these jobs end, so ``resume`` may continue immediately.
                 return None
             # While the interpreter exits, thread pools take no more work.
             if self.state != STATE_RUNNING or getattr(threading, "_SHUTTING_DOWN", False):
@@ -394,7 +394,7 @@ def _times_of(claim: DueClaim, now: datetime) -> list[datetime]:
 
 
 class BlockingScheduler(_LeaderMixin, _BlockingScheduler):
-    """APScheduler's ``BlockingScheduler`` for many processes. Give it a ``coordinator``."""
+    """APScheduler's ``BlockingScheduler`` for many processes. It requires a ``coordinator``."""
 
     def _main_loop(self) -> None:
         try:
@@ -405,7 +405,7 @@ class BlockingScheduler(_LeaderMixin, _BlockingScheduler):
 
 
 class BackgroundScheduler(BlockingScheduler, _BackgroundScheduler):
-    """APScheduler's ``BackgroundScheduler`` for many processes. Give it a ``coordinator``.
+    """APScheduler's ``BackgroundScheduler`` for many processes. It requires a ``coordinator``.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:

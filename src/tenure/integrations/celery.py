@@ -31,7 +31,7 @@ __all__ = ["Scheduler"]
 
 log = logging.getLogger(__name__)
 
-# How long beat waits before it looks again whether it shall end, or whether the nodes and the broker answer.
+# How long beat waits before it checks again whether it should stop, or whether the backend and the broker respond.
 LOOK_S: Final = 1.0
 # A leader that waits this long for the broker steps down.
 STUCK_S: Final = 5.0
@@ -45,8 +45,8 @@ class _NoBroker(Exception):
 class Scheduler(beat.Scheduler):
     """Beat's scheduler, except that only the machine that leads sends tasks, and the others know what it has sent.
 
-    Records of the raft group take the place of beat's schedule file. Each is written under the lease's token before its task is sent. So
-    each task is sent once for each of its times, also when the leading machine dies. If it dies right between the two, that task is not
+    Records in the backend take the place of beat's schedule file. Each is written under the lease's token before its task is sent. So
+    each task is sent once for each scheduled time, also when the leading machine dies. If it dies right between the two, that task is not
     sent. A beat that cannot reach the broker does not lead.
 
     It connects as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says. Settings of the Celery application:
@@ -84,7 +84,7 @@ class Scheduler(beat.Scheduler):
         self.install_default_entries(self.schedule)
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send the next task that is due, if this machine leads. Returns the seconds until the next look."""
+        """Send the next task that is due, if this machine leads. Returns the seconds until the next poll."""
         self._ticking = True
         try:
             # Settings that are missing or bad end beat: they do not mend themselves.
@@ -154,7 +154,7 @@ class Scheduler(beat.Scheduler):
             raise _NoBroker from error
 
     def _load(self, lease: Lease) -> None:
-        """Go on where the last leader stopped, as beat does with its schedule file."""
+        """Resume where the last leader stopped, as beat does with its schedule file."""
         prefix = f"{self._name}/"
         stored = {}
         for key, record in self._records.list(prefix):
@@ -187,7 +187,7 @@ class Scheduler(beat.Scheduler):
         last = datetime.fromisoformat(text)
         # The text has only an offset. Celery needs the zone, to get over a change of the clocks.
         last = last if last.tzinfo is None else last.astimezone(entry.default_now().tzinfo)
-        # At its start, beat forgets the other entries, and all of them if the time zone has changed. It never forgets a later run.
+        # At startup, beat discards the other entries, and all of them if the time zone has changed. It never discards a later run.
         kept = clock == self._clock and entry.name in self.app.conf.beat_schedule
         if kept or last.timestamp() > began.timestamp():
             entry.last_run_at, entry.total_run_count = last, int(runs or count)

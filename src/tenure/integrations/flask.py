@@ -35,7 +35,7 @@ class Tenure(ThreadedApplication):
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
-        """Belong to ``app`` from now on, and give it the command ``flask tenure``. This starts nothing."""
+        """Bind to ``app`` and register the command ``flask tenure``. This starts nothing."""
         self._disconnect()
         self._given = app
         app.extensions["tenure"] = self

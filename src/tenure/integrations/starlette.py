@@ -48,7 +48,7 @@ class Tenure(Application):
     ) -> None:
         target = lookup.unwrap(target)
         if target is not None and not isinstance(target, str) and (not callable(target) or hasattr(target, "router")):
-            hint = "give a URL or a function that opens a coordinator, and write FastAPI(lifespan=jobs.lifespan)"
+            hint = "pass a URL or a function that opens a coordinator, and write FastAPI(lifespan=jobs.lifespan)"
             raise UsageError(f"the target is {type(target).__name__}", hint)
         super().__init__(url)
         self._given = {"CONNECT": target, "NAMESPACE": namespace}
@@ -77,9 +77,9 @@ class Tenure(Application):
                 await _call_all(getattr(handlers, "on_shutdown", ()))
 
     def page(self, **options: Any) -> Starlette:
-        """The page, for ``app.mount("/tenure", jobs.page(admin_password=…))``. The options and errors are those of ``tenure.web.app``.
+        """The dashboard, for ``app.mount("/tenure", jobs.page(admin_password=…))``. The options and errors are those of ``tenure.web.app``.
 
-        With ``admin_password``, the application connects to raft nodes in the role ``admin``.
+        With ``admin_password``, the application connects to Raft nodes in the role ``admin``.
         """
         from tenure.web import app
 
@@ -147,7 +147,7 @@ class Tenure(Application):
 
     def _check_running(self) -> None:
         if not self._runs:
-            hint = "give it to the outermost application: mounted ones run no lifespan. In a test, write: with TestClient(app)"
+            hint = "pass it to the outermost application: mounted ones run no lifespan. In a test, write: with TestClient(app)"
             raise UsageError("tenure's lifespan does not run", hint)
 
 

@@ -43,7 +43,7 @@ class Crash:
         self, when: Literal["before", "after", "end"] | None = None, step: str | None = None, *, skip: int = 0
     ) -> None:
         if when is not None and when not in PLACES:
-            raise UsageError(f"when={when!r} is not known", 'give "before", "after" or "end"')
+            raise UsageError(f"when={when!r} is not known", 'pass "before", "after" or "end"')
         self._when, self._step, self._left = when, step, skip
         self.happened: str | None = None
 
@@ -59,7 +59,7 @@ class Crash:
 
 
 def every_crash() -> Iterator[Crash]:
-    """One ``Crash`` for each place that your test's runs pass, and a last one that does not happen. Give each to a new ``JobDriver``."""
+    """One ``Crash`` for each place that your test's runs pass, and a last one that does not happen. Pass each to a new ``JobDriver``."""
     for skip in itertools.count():
         yield (crash := Crash(skip=skip))
         if crash.happened is None:
@@ -85,7 +85,7 @@ class JobDriver:
 
     def __init__(self, job: Job | AsyncJob, crash: Crash | None = None) -> None:
         if not isinstance(job, (Job, AsyncJob)):
-            raise UsageError(f"the job is {type(job).__name__}", "give what tenure.job has made of your function")
+            raise UsageError(f"the job is {type(job).__name__}", "pass a function that is decorated with tenure.job")
         original = definition_of(job)
         own = original.storage.coordinator.blocking
         with contextlib.ExitStack() as stack:

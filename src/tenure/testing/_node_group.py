@@ -17,7 +17,7 @@ Group = TypeVar("Group", bound="NodeGroup")
 
 
 class NodeGroup:
-    """A raft group of real node processes on free ports of this machine.
+    """A Raft group of real node processes on free ports of this machine.
 
     Use it in a ``with``: the group serves inside the block, and is killed afterwards. All nodes end with your process.
 
@@ -65,14 +65,14 @@ class NodeGroup:
         self.wait_ready()
 
     def wait_ready(self, within_s: float = READY_WITHIN_S) -> None:
-        """Wait until there is a raft leader with a majority. The error of a timeout contains the nodes' logs."""
+        """Wait until there is a Raft leader with a majority. The error of a timeout contains the nodes' logs."""
         try:
-            eventually(lambda: self._leader_address() is not None, within_s, "a raft leader with a majority")
+            eventually(lambda: self._leader_address() is not None, within_s, "a Raft leader with a majority")
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.logs()}") from None
 
     def leader(self, within_s: float = READY_WITHIN_S) -> NodeProcess:
-        """Return the raft leader's process, as soon as the nodes agree on one that runs."""
+        """Return the Raft leader's process, as soon as the nodes agree on one that runs."""
         self.wait_ready(within_s)
         address = self._leader_address()
         return self.leader(within_s) if address is None else self.node(address)

@@ -1,4 +1,4 @@
-"""One ASGI application that shows jobs, leases, and the raft group or store: a page, a JSON interface, health and metrics."""
+"""One ASGI application that shows jobs, leases, and the Raft group or store: a dashboard, a JSON interface, health and metrics."""
 
 from tenure.web.application import app
 

@@ -63,21 +63,21 @@ def app(
 ) -> Starlette:
     """An ASGI application. Serve it alone, or mount it: ``app.mount("/tenure", tenure.web.app(coordinator, …))``.
 
-    Routes: the page at ``/``, ``/metrics``, ``/healthz``, ``/readyz``, and JSON below ``/api/``. Everything but the two for health needs a
-    password, by HTTP basic authentication. The user names are ``viewer`` and ``admin``.
+    Routes: the dashboard at ``/``, ``/metrics``, ``/healthz``, ``/readyz``, and JSON below ``/api/``. All but the two health checks
+    need a password, by HTTP basic authentication. The user names are ``viewer`` and ``admin``.
 
     Args:
         coordinator: to revoke and transfer, one that was opened with ``role="admin"``.
-        viewer_password: for who may look. None: only the admin may.
-        admin_password: for who may also steer jobs, revoke, drain and transfer. None: nobody may.
-        insecure: let everybody look without a password.
+        viewer_password: grants read-only access. If it is None, only the admin has access.
+        admin_password: also allows job commands, revoking, draining and transferring. If it is None, these are disabled.
+        insecure: allow read-only access without a password.
         metrics_names: the names whose holders ``/metrics`` shows.
 
     Raises:
         UsageError: there is no password and ``insecure`` is not set, or a name is not valid.
     """
     if not (arguments.flag(insecure, "insecure") or viewer_password or admin_password):
-        hint = "give viewer_password or admin_password, or insecure=True to let everybody look"
+        hint = "set viewer_password or admin_password, or insecure=True for read-only access without a password"
         raise UsageError("the web application has no password", hint)
     names = [metrics_names] if isinstance(metrics_names, str) else list(metrics_names)
     for name in names:
@@ -96,22 +96,22 @@ class _Application:
         self._snapshots = Snapshots(coordinator, names)
 
     def routes(self) -> list[Route]:
-        look, act = self._for("viewer"), self._for("admin")
+        viewer, admin = self._for("viewer"), self._for("admin")
         return [
             Route("/healthz", _alive),
             Route("/readyz", self._ready),
-            Route("/metrics", look(self._metrics)),
-            Route("/api/jobs", look(self._jobs)),
-            Route("/api/job", look(self._job)),
-            Route("/api/overview", look(self._overview)),
-            Route("/api/leases", look(self._leases)),
-            Route("/api/name", look(self._name)),
-            Route("/api/events", look(self._events)),
-            Route("/api/revoke", act(self._revoke), methods=["POST"]),
-            Route("/api/drain", act(self._drain), methods=["POST"]),
-            Route("/api/job", act(self._steer), methods=["POST"]),
-            Route("/api/transfer", act(self._transfer), methods=["POST"]),
-            *(Route(f"/{name}", look(_file(name or "page.html", kind))) for name, kind in _PAGE.items()),
+            Route("/metrics", viewer(self._metrics)),
+            Route("/api/jobs", viewer(self._jobs)),
+            Route("/api/job", viewer(self._job)),
+            Route("/api/overview", viewer(self._overview)),
+            Route("/api/leases", viewer(self._leases)),
+            Route("/api/name", viewer(self._name)),
+            Route("/api/events", viewer(self._events)),
+            Route("/api/revoke", admin(self._revoke), methods=["POST"]),
+            Route("/api/drain", admin(self._drain), methods=["POST"]),
+            Route("/api/job", admin(self._steer), methods=["POST"]),
+            Route("/api/transfer", admin(self._transfer), methods=["POST"]),
+            *(Route(f"/{name}", viewer(_file(name or "page.html", kind))) for name, kind in _PAGE.items()),
         ]
 
     # Who may.
@@ -307,7 +307,7 @@ class _Application:
 
 
 def _from_another_site(request: Request) -> bool:
-    """An application that mounts the page may let other sites read its answers and send any header, by CORS."""
+    """An application that mounts the dashboard may let other sites read its answers and send any header, by CORS."""
     site, mode = request.headers.get("sec-fetch-site"), request.headers.get("sec-fetch-mode")
     return site in ("cross-site", "same-site") and mode != "navigate"
 
@@ -336,7 +336,7 @@ async def _alive(request: Request) -> Response:
 def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:
     async def answer(request: Request) -> Response:
         if name == "page.html" and not request.url.path.endswith("/"):
-            # Mounted below a path: the page's own links begin at its folder.
+            # Mounted below a path: the dashboard's links are relative to that path.
             return RedirectResponse(request.url.path + "/")
         return Response((files(__package__) / name).read_bytes(), media_type=kind)
 

@@ -1,6 +1,6 @@
 "use strict";
 // The list of jobs, one job, and one run.
-const LOOKS = {
+const BADGES = {
   unreadable: ["Unreadable", "bad", "alert"],
   failed: ["Failed", "bad", "cross"],
   no_worker: ["No worker", "bad", "alert"],
@@ -28,15 +28,15 @@ const OLD_S = 5;
 const PROBLEMS_AT_FIRST = 4;
 const listing = { filter: "all", allProblems: false };
 
-const looks = (state) => (Object.hasOwn(LOOKS, state) ? LOOKS[state] : [String(state), "calm", "dash"]);
+const badgeFor = (state) => (Object.hasOwn(BADGES, state) ? BADGES[state] : [String(state), "calm", "dash"]);
 const isOpen = (run) => !given(run.ended);
 const openStep = (run) => run.steps.find((step) => step.key);
 const took = (run) => (given(run.began) && given(run.ended) ? run.ended - run.began : run.running_for);
 
 // What the admin can do.
 
-const RETRY_COST = "It continues now, and its count of attempts is reset. Steps that are done are not repeated. Code outside a step runs again.";
-const CANCEL_COST = "The rest of its work is never done, and you cannot retry it. Steps that are done are not undone. Items that it has split off continue.";
+const RETRY_MESSAGE = "It continues now, and its count of attempts is reset. Steps that are done are not repeated. Code outside a step runs again.";
+const CANCEL_MESSAGE = "The rest of its work is never done, and you cannot retry it. Steps that are done are not undone. Items that it has split off continue.";
 
 function steer(question, body, done) {
   return () => confirmThen(question, async () => { await ask("api/job", typeof body === "function" ? body() : body); return done; });
@@ -45,9 +45,9 @@ function steer(question, body, done) {
 function jobActions(job) {
   const { name } = job;
   const begun = job.kind === "job" ? "Submitted runs wait, and a loop stops after its current item." : "A run that has begun continues.";
-  const pause = { title: `Pause ${name}?`, verb: "Pause it", cost: `No further run begins. Scheduled times that fall into the pause are skipped. ${begun}` };
-  const resume = { title: `Resume ${name}?`, verb: "Resume it", cost: "It runs again from its next scheduled time. Times that fell into the pause stay skipped." };
-  const now = { title: `Run ${name} now?`, verb: "Run it", cost: "This is one more run, with all its effects, even during a pause. If a run is in progress, it follows that one. If no worker has the job, it waits for one." };
+  const pause = { title: `Pause ${name}?`, confirmLabel: "Pause it", message: `No further run begins. Scheduled times that fall into the pause are skipped. ${begun}` };
+  const resume = { title: `Resume ${name}?`, confirmLabel: "Resume it", message: "It runs again from its next scheduled time. Times that fell into the pause stay skipped." };
+  const now = { title: `Run ${name} now?`, confirmLabel: "Run it", message: "This is one more run, with all its effects, even during a pause. If a run is in progress, it follows that one. If no worker has the job, it waits for one." };
   return app.admin && [
     given(job.written) && button("Run now", steer(now, { command: "run_now", name }, `A run of ${name} is requested.`)),
     job.paused || job.below
@@ -69,15 +69,15 @@ function answers(job, run) {
   const body = { command: "resolve", name: job.name, id: run.id, token: step.token };
   const yes = {
     title: `Did “${step.name}” happen?`,
-    verb: "Yes, continue",
-    cost: `Run ${run.id} continues without calling again. If you are wrong, this step is lost. Ask the service for the key ${step.key}. You cannot take the answer back.`,
+    confirmLabel: "Yes, continue",
+    message: `Run ${run.id} continues without calling again. If you are wrong, this step is lost. Ask the service for the key ${step.key}. You cannot take the answer back.`,
     more: h("label.field", "What the step returns, as JSON", h("input", { id: "result", placeholder: "null", autocomplete: "off", onkeydown: (event) => event.key !== "Enter" })),
   };
   const no = {
     title: `Call “${step.name}” again?`,
-    verb: "Call again",
+    confirmLabel: "Call again",
     danger: true,
-    cost: `${step.node_id ? `Stop the worker ${step.node_id} first, because it may only be frozen and still make the call. ` : ""}If you are wrong, this step happens twice. You cannot take the answer back.`,
+    message: `${step.node_id ? `Stop the worker ${step.node_id} first, because it may only be frozen and still make the call. ` : ""}If you are wrong, this step happens twice. You cannot take the answer back.`,
     more: checkbox("new-key", "Use a new idempotency key, because the service remembers an error under this one."),
   };
   return [
@@ -93,9 +93,9 @@ function runActions(job, run, all) {
   const version = stranded ? ` Version ${job.version} takes it over from version ${run.version}.` : "";
   const suspect = given(run.suspect_since);
   const more = suspect && checkbox("clear-suspect", `I have checked that this run made no unrecorded call since ${date(run.suspect_since)}, so its steps may call again.`);
-  const retry = { title: `Retry run ${run.id}?`, verb: "Retry it", cost: `${RETRY_COST}${version}`, more };
+  const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry it", message: `${RETRY_MESSAGE}${version}`, more };
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null, clear_suspect: suspect && get("clear-suspect").checked });
-  const cancel = { title: `Cancel run ${run.id}?`, verb: "Cancel it permanently", danger: true, cost: CANCEL_COST };
+  const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel it permanently", danger: true, message: CANCEL_MESSAGE };
   return [
     (run.state === "in_doubt" || (all && run.state === "failed")) && openStep(run) && answers(job, run),
     (stranded || ["failed", "retrying"].includes(run.state) || (all && suspect && run.state !== "running"))
@@ -105,7 +105,7 @@ function runActions(job, run, all) {
 }
 
 function dismissAction({ name }) {
-  const question = { title: `Dismiss the possible duplicates of ${name}?`, verb: "Dismiss them", cost: "The list is cleared, and cannot be restored. Check each call with its service first." };
+  const question = { title: `Dismiss the possible duplicates of ${name}?`, confirmLabel: "Dismiss them", message: "The list is cleared, and cannot be restored. Check each call with its service first." };
   return app.admin && button("Dismiss", steer(question, { command: "dismiss", name }, "The list of possible duplicates is cleared."));
 }
 
@@ -117,19 +117,19 @@ function failedActions(job) {
     return `${ids.length} runs are ${done}.`;
   });
   return app.admin && ids.length > 1 && [
-    button(`Retry ${ids.length} failed`, forAll("retry", "retried", { title: `Retry ${ids.length} failed runs?`, verb: "Retry them", cost: `For each: ${RETRY_COST}` })),
-    button(`Cancel ${ids.length} failed`, forAll("cancel", "cancelled", { title: `Cancel ${ids.length} failed runs?`, verb: "Cancel them permanently", danger: true, cost: `For each: ${CANCEL_COST}` })),
+    button(`Retry ${ids.length} failed`, forAll("retry", "retried", { title: `Retry ${ids.length} failed runs?`, confirmLabel: "Retry them", message: `For each: ${RETRY_MESSAGE}` })),
+    button(`Cancel ${ids.length} failed`, forAll("cancel", "cancelled", { title: `Cancel ${ids.length} failed runs?`, confirmLabel: "Cancel them permanently", danger: true, message: `For each: ${CANCEL_MESSAGE}` })),
   ];
 }
 
 // Small pictures. The newest run stands on the right.
 
-const runTitle = (run) => `${looks(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
+const runTitle = (run) => `${badgeFor(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
 
 function strip(job) {
-  const bad = job.recent.filter((run) => looks(run.state)[1] === "bad").length;
+  const bad = job.recent.filter((run) => badgeFor(run.state)[1] === "bad").length;
   const marks = job.recent.map((run) => {
-    const tone = looks(run.state)[1];
+    const tone = badgeFor(run.state)[1];
     return h(`a.${tone}`, { href: link("jobs", job.name, run.id), title: runTitle(run), tabindex: -1 }, { bad: "×", warn: "?" }[tone]);
   });
   const free = Array.from({ length: SLOTS - marks.length }, () => h("i"));
@@ -149,7 +149,7 @@ function durations(job) {
   const most = Math.max(...job.history.map((run) => took(run) || 0), 0.001);
   const bars = job.history.map((run, place) => {
     const height = Math.max(4, (100 * (took(run) || 0)) / most);
-    const tone = looks(run.state)[1];
+    const tone = badgeFor(run.state)[1];
     const bar = h(`rect.${tone}`, { x: `${(SLOTS - 1 - place) * 5 + 0.9}%`, width: "3.2%", y: `${100 - height}%`, height: `${height}%`, rx: 3 });
     bar.onclick = () => { location.hash = link("jobs", job.name, run.id); };
     bar.append(h("title", runTitle({ ...run, took: took(run) })));
@@ -172,8 +172,8 @@ function progress(job, run) {
 // Problems. The server decides what is one, and writes the message.
 
 function problemLine(job, { kind, run, since, message }, named) {
-  return h(`li.${looks(kind)[1]}`, { "data-key": `${job.name} ${kind}` },
-    badge(looks(kind)),
+  return h(`li.${badgeFor(kind)[1]}`, { "data-key": `${job.name} ${kind}` },
+    badge(badgeFor(kind)),
     h("div", h("p", named && h("a.name", { href: link("jobs", job.name) }, job.name), h("span", message)),
       app.now - since > OLD_S && h("small", "Began ", relative(since))),
     h("div.actions", run && [runActions(job, run, false), h("a.button", { href: link("jobs", job.name, run.id) }, "Open run")]));
@@ -181,7 +181,7 @@ function problemLine(job, { kind, run, since, message }, named) {
 
 // The first screen.
 
-function jobsVerdict({ counts, statuses, problems, age, at }) {
+function jobsHeadline({ counts, statuses, problems, age, at }) {
   const words = {
     unreadable: "unreadable", failed: "failed", no_worker: "without a worker", overdue: "overdue", in_doubt: "in doubt", duplicate: "with a possible duplicate",
     too_long: "taking too long", retrying: "failing repeatedly", will_retry: "waiting to retry", running: "running", ok: "OK", paused: "paused", new: "without a run yet",
@@ -190,16 +190,16 @@ function jobsVerdict({ counts, statuses, problems, age, at }) {
   const parts = [sums.join(" · "), age > OLD_S && [" · read ", relative(at)]];
   if (!counts.problems) {
     const all = counts.all === 1 ? "Your job" : `All ${number(counts.all)} jobs`;
-    return verdict("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs you", parts);
+    return headline("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs you", parts);
   }
   const title = `${number(counts.problems)} of ${plural(counts.all, "job")} ${counts.problems === 1 ? "needs" : "need"} you`;
-  return verdict(looks(problems[0].kind)[1], "alert", title, parts);
+  return headline(badgeFor(problems[0].kind)[1], "alert", title, parts);
 }
 
 function nextRun(job) {
   const queued = (job.counts.ready || 0) + (job.counts.waiting || 0);
   // Only the server decides whether a time that has passed is late.
-  const due = given(job.next_run) && job.next_run < app.now && looks(job.status)[1] !== "bad";
+  const due = given(job.next_run) && job.next_run < app.now && badgeFor(job.status)[1] !== "bad";
   const first = job.requested ? "requested" : job.paused ? "paused" : due ? "due" : relative(job.next_run);
   return [h("span", first), queued > 0 && h("small", `${number(queued)} queued`), job.counts.retrying > 0 && h("small", `${number(job.counts.retrying)} to retry`), job.below > 0 && h("small", `paused below v${job.below}`)];
 }
@@ -211,7 +211,7 @@ function jobRow(job) {
   return h("tr", { "data-key": job.name },
     h("td", h("a.name", { href: link("jobs", job.name), title: job.name }, job.name),
       h("small", { title: job.written }, job.times, job.kind in KINDS && !["job", "schedule"].includes(job.kind) && ` · ${KINDS[job.kind]}`)),
-    h("td", badge(looks(job.status === "ok" && last.state === "sent" ? "sent" : job.status)), job.suspect > 0 && h("small", plural(job.suspect, "suspect run"))),
+    h("td", badge(badgeFor(job.status === "ok" && last.state === "sent" ? "sent" : job.status)), job.suspect > 0 && h("small", plural(job.suspect, "suspect run"))),
     h("td", strip(job)),
     h("td", sparkline(job)),
     h("td", { "data-label": run ? "Now" : "Last run" }, run ? progress(job, run) : h("span", relative(last?.began)), last && h("small", ((run || last).node_id || "") + others)),
@@ -228,11 +228,11 @@ async function jobsTab() {
       h("code.sample", '@tenure.job(coordinator, "report", every=3600)\ndef report(run): ...\n\nreport.start()'))] };
   }
   const shown = listing.allProblems ? problems : problems.slice(0, PROBLEMS_AT_FIRST);
-  const change = (changes) => () => { Object.assign(listing, changes); lookIn(0); };
+  const change = (changes) => () => { Object.assign(listing, changes); pollIn(0); };
   const filters = Object.entries(FILTERS).map(([filter, label]) => (
     h("button", { "aria-pressed": String(filter === listing.filter), onclick: change({ filter }) }, label, h("span", number(counts[filter])))));
   return { main: [
-    jobsVerdict(answer),
+    jobsHeadline(answer),
     problems.length > 0 && h("ul.card.problems", { id: "problems", "aria-label": "Problems" }, shown.map((each) => problemLine(each.job, each, true)),
       shown.length < problems.length ? h("li.more", button("Show more", change({ allProblems: true }), "plain"))
         : problems.length < answer.problems_found && h("li.more.soft", `There are ${number(answer.problems_found - problems.length)} more. The filter “Problems” lists their jobs.`)),
@@ -249,7 +249,7 @@ async function jobsTab() {
 function runRow(job, run) {
   return h("tr", { "data-key": run.id },
     h("td", h("a.name", { href: link("jobs", job.name, run.id), title: run.id }, run.id)),
-    h("td", badge(looks(run.state)), given(run.suspect_since) && h("small", "suspect")),
+    h("td", badge(badgeFor(run.state)), given(run.suspect_since) && h("small", "suspect")),
     h("td", relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
@@ -262,17 +262,17 @@ function runsTable(job, id, runs) {
 }
 
 function runSheet(job, run) {
-  const attempts = run.failures.map((failure) => h("li", badge(LOOKS.failed), h("div", h("code.error", failure.error), h("small", `${date(failure.at)} · ${failure.node_id}`))));
+  const attempts = run.failures.map((failure) => h("li", badge(BADGES.failed), h("div", h("code.error", failure.error), h("small", `${date(failure.at)} · ${failure.node_id}`))));
   if (["done", "running"].includes(run.state) && job.kind === "job") {
-    attempts.push(h("li", badge(looks(run.state)), h("div", h("small", `${run.ended ? date(run.ended) : "now"} · ${run.node_id}`))));
+    attempts.push(h("li", badge(badgeFor(run.state)), h("div", h("small", `${run.ended ? date(run.ended) : "now"} · ${run.node_id}`))));
   }
   const steps = run.steps.map((step) => h("li",
-    badge(step.done ? LOOKS.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? LOOKS.running : LOOKS.in_doubt),
+    badge(step.done ? BADGES.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? BADGES.running : BADGES.in_doubt),
     h("div", h("strong", step.name), step.key && [h("small", step.node_id ? `Called by ${step.node_id}, ${date(step.sent)}` : `May have been called since ${date(step.sent)}`), h("small", "Idempotency key ", h("code", step.key))])));
   return [
     h("p.soft", job.name), h("h2", { id: "details-title" }, run.id),
-    h("div.bar", badge(looks(run.state)), h("div.actions", runActions(job, run, true))),
-    run.error && h(`code.error.whole.${looks(run.state)[1]}`, { id: "run-error" }, run.error),
+    h("div.bar", badge(badgeFor(run.state)), h("div.actions", runActions(job, run, true))),
+    run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
     run.state === "sent" && h("p", "Beat has sent the task. Only Celery knows whether it succeeded."),
     given(run.suspect_since) && h("p", { id: "suspect" }, `This run is suspect: the store may have lost writes about it since ${date(run.suspect_since)}.`),
     run.state === "running" && progress(job, run),
@@ -328,7 +328,7 @@ async function jobTab(name, id) {
   const good = job.history.find((each) => ["done", "sent"].includes(each.state));
   const main = [
     back,
-    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(looks(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", jobActions(job))),
+    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", jobActions(job))),
     job.problems.length > 0 && h("ul.card.problems", { id: "problems" }, job.problems.map((each) => problemLine(job, each, false))),
     h("div.card.padded", { id: "job-facts" }, facts([
       ["Next run", nextRun(job)], ["Last success", relative(good?.began)], ["Usual duration", duration(job.usual)],

@@ -1,5 +1,5 @@
 "use strict";
-// Shows the tab that the address names, and asks again once a second while somebody looks.
+// Shows the tab that the address names, and polls once a second while it is visible.
 const EVERY_MS = 1000;
 let turn = 0;
 
@@ -45,7 +45,7 @@ function showTab({ main, sheet, closed }) {
   if (!sheet && dialog.open) dialog.close();
 }
 
-async function look() {
+async function poll() {
   const mine = turn;
   const [tab, name, id] = route();
   try {
@@ -64,14 +64,14 @@ async function look() {
     if (mine !== turn) return;
     showHeader(error);
   }
-  lookIn(EVERY_MS);
+  pollIn(EVERY_MS);
 }
 
-// An answer to an earlier look is dropped.
-function lookIn(ms) {
+// The response to an earlier poll is dropped.
+function pollIn(ms) {
   turn += 1;
-  clearTimeout(lookIn.timer);
-  if (!document.hidden) lookIn.timer = setTimeout(look, ms);
+  clearTimeout(pollIn.timer);
+  if (!document.hidden) pollIn.timer = setTimeout(poll, ms);
 }
 
 document.onkeydown = (event) => {
@@ -79,5 +79,5 @@ document.onkeydown = (event) => {
   if (event.key === "/" && search && event.target.tagName !== "INPUT") { event.preventDefault(); search.focus(); }
 };
 get("details").onclick = (event) => { if (event.target === get("details")) get("details").close(); };
-onhashchange = document.onvisibilitychange = () => lookIn(0);
-look();
+onhashchange = document.onvisibilitychange = () => pollIn(0);
+poll();

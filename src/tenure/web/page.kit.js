@@ -73,8 +73,8 @@ const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1
 const link = (...parts) => `#/${parts.map((part) => encodeURIComponent(String(part).toWellFormed?.() ?? part)).join("/")}`;
 const facts = (pairs) => h("dl.facts", pairs.filter(([, value]) => given(value)).map(([name, value]) => h("div", h("dt", name), h("dd", value))));
 
-function verdict(tone, sign, title, text, ...more) {
-  return h(`div.verdict.${tone}`, { id: "verdict" }, icon(sign), h("div", h("h1", title), h("p", text)), more);
+function headline(tone, sign, title, text, ...more) {
+  return h(`div.headline.${tone}`, { id: "headline" }, icon(sign), h("div", h("h1", title), h("p", text)), more);
 }
 
 function table(id, columns, rows) {
@@ -84,7 +84,7 @@ function table(id, columns, rows) {
 function searchField(id, label, onEnter) {
   const onkeydown = (event) => { if (event.key === "Enter") onEnter?.(event.target.value.trim()); };
   const attributes = { id, type: "search", placeholder: label, "aria-label": label, autocomplete: "off", spellcheck: "false" };
-  return h("input", { ...attributes, oninput: () => lookIn(150), onkeydown });
+  return h("input", { ...attributes, oninput: () => pollIn(150), onkeydown });
 }
 
 function duration(seconds) {
@@ -135,18 +135,18 @@ function tell(text) {
 
 const checkbox = (id, text) => h("label.option", h("input", { id, type: "checkbox" }), text);
 
-// Say what it costs, and do it if the admin agrees. `work` returns what to tell.
-function confirmThen({ title, cost, verb, danger, more }, work) {
+// Ask the admin for confirmation, then call `work`, which returns the notification to show.
+function confirmThen({ title, message, confirmLabel, danger, more }, work) {
   const dialog = get("confirm");
   get("confirm-title").textContent = title;
-  get("confirm-text").textContent = cost;
+  get("confirm-text").textContent = message;
   get("confirm-more").replaceChildren(...(more ? [more] : []));
-  Object.assign(get("confirm-yes"), { textContent: verb, className: danger ? "danger" : "primary" });
+  Object.assign(get("confirm-yes"), { textContent: confirmLabel, className: danger ? "danger" : "primary" });
   dialog.returnValue = "no";
   dialog.onclose = async () => {
     if (dialog.returnValue !== "yes") return;
     tell(await work().catch((error) => error.message));
-    lookIn(0);
+    pollIn(0);
   };
   dialog.showModal();
 }

@@ -1,29 +1,29 @@
 "use strict";
-// The leases, the history of one name, and the raft group or store.
+// The leases, the history of one name, and the Raft group or store.
 const seconds = (text) => (text ? Date.parse(text) / 1000 : null);
 const STORES = { local: "This process", postgresql: "PostgreSQL", mysql: "MySQL", sqlite: "SQLite", mongodb: "MongoDB", dynamodb: "DynamoDB", zookeeper: "ZooKeeper", etcd: "etcd", raft: "Raft group" };
 const storeName = ({ store }) => STORES[store] ?? store[0].toUpperCase() + store.slice(1);
 
 function revoke(name, leader) {
-  const cost = `${leader.node_id} is told now to stop. “${name}” is free when it has stopped, at the latest in ${duration(leader.expires_in)}.`;
+  const message = `${leader.node_id} is told now to stop. “${name}” is free when it has stopped, at the latest in ${duration(leader.expires_in)}.`;
   const more = checkbox("force", "Free it at once. The holder may still be working, so two may work at the same time.");
-  confirmThen({ title: `Revoke ${name}?`, cost, verb: "Revoke it", danger: true, more }, async () => {
+  confirmThen({ title: `Revoke ${name}?`, message, confirmLabel: "Revoke it", danger: true, more }, async () => {
     const answer = await ask("api/revoke", { name, token: leader.token, force: get("force").checked });
     return answer.revoked ? `Revoked. “${name}” is free at the latest in ${duration(answer.free_in)}.` : `Nothing was revoked: that lease of ${leader.node_id} is over.`;
   });
 }
 
 function drain(node) {
-  const cost = `${node} is told now to stop everything that it leads. Others take over when it has stopped.`;
-  confirmThen({ title: `Revoke all leases of ${node}?`, cost, verb: "Revoke all", danger: true }, async () => {
+  const message = `${node} is told now to stop everything that it leads. Others take over when it has stopped.`;
+  confirmThen({ title: `Revoke all leases of ${node}?`, message, confirmLabel: "Revoke all", danger: true }, async () => {
     const answer = await ask("api/drain", { node_id: node });
     return `Revoked ${plural(answer.revoked, "lease")} of ${node}. All are free at the latest in ${duration(answer.free_in)}.`;
   });
 }
 
 function transfer(to) {
-  confirmThen({ title: `Make ${to} the raft leader?`, cost: "Requests wait for a moment. No lease is lost.", verb: "Transfer" }, async () => (
-    `The raft leader is ${(await ask("api/transfer", { to })).leader || "not known yet"}.`));
+  confirmThen({ title: `Make ${to} the Raft leader?`, message: "Requests wait for a moment. No lease is lost.", confirmLabel: "Transfer" }, async () => (
+    `The Raft leader is ${(await ask("api/transfer", { to })).leader || "not known yet"}.`));
 }
 
 function timeline(history) {
@@ -39,7 +39,7 @@ function timeline(history) {
 
 function periodLooks({ end, reason }) {
   if (reason === "process_ended") return ["Died", "bad", "alert"];
-  if (reason === "failed") return LOOKS.failed;
+  if (reason === "failed") return BADGES.failed;
   return { "": ["Holds it", "busy", "play"], released: ["Released", "good", "check"], expired: ["Expired", "warn", "clock"], revoked: ["Revoked", "warn", "cross"] }[end];
 }
 
@@ -108,10 +108,10 @@ function storeTab() {
   const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", hand_over: "Handing a lease over", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
   const gone = status?.members.filter((member) => member.connected === false).length;
   const where = status ? `${plural(status.members.length, "member")}${gone ? `, ${gone} not reached` : ""} · format level ${status.format_level}` : can.namespace && `Namespace ${can.namespace}`;
-  const title = can.store === "local" ? "Only this process" : status ? (ready ? "The raft group has a majority" : "The raft group has no majority") : `${storeName(app.overview)} ${ready ? "answers" : "does not answer"}`;
+  const title = can.store === "local" ? "Only this process" : status ? (ready ? "The Raft group has a majority" : "The Raft group has no majority") : `${storeName(app.overview)} ${ready ? "answers" : "does not answer"}`;
   const line = (tone, sign, text) => h(`li.${tone}`, icon(sign), h("span", text));
   return { main: [
-    verdict(!ready ? "bad" : gone || can.warnings.length ? "warn" : "good", ready && !gone ? "check" : "alert", title, where),
+    headline(!ready ? "bad" : gone || can.warnings.length ? "warn" : "good", ready && !gone ? "check" : "alert", title, where),
     status && h("ul.members", { id: "members" }, status.members.map((member) => memberCard(status, member))),
     can.warnings.length > 0 && h("section", { id: "warnings" }, h("h2", "Settings that hurt"), h("ul.card.points", can.warnings.map((text) => line("warn", "alert", text)))),
     h("div.halves", { id: "promises" },

@@ -92,7 +92,7 @@ def _in_new_namespace(url: str) -> str:
     if not lookup.is_url(url) or url.lower().startswith("memory:"):
         raise UsageError(
             "the demo needs a store that several processes can share",
-            "give a URL such as sqlite:///demo.db, or no --connect",
+            "pass a URL such as sqlite:///demo.db, or no --connect",
         )
     base, _, query = url.strip().partition("?")
     others = [parameter for parameter in query.split("&") if parameter and not parameter.startswith("namespace=")]

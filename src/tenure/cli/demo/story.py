@@ -22,7 +22,7 @@ from tenure.core.runtime.env import boot_clock
 T = TypeVar("T")
 
 DESCRIPTION = """
-Start three workers on this machine, each with an embedded node, and let a job bill customers. Kill the raft leader, and then the worker
+Start three workers on this machine, each with an embedded node, and let a job bill customers. Kill the Raft leader, and then the worker
 that bills. At the end, the payment service counts who was charged how often. Nothing is left behind.
 
 With --connect, the workers use your store instead, in a new namespace. The demo removes that namespace. tenure's own table stays.
@@ -45,7 +45,9 @@ def declare(parser: Parser) -> None:
     parser.add_options(
         (
             Option(
-                "--web", "also serve the page, and go on until Ctrl-C; needs the extra web", named="TENURE_DEMO_WEB"
+                "--web",
+                "also serve the dashboard, and continue until Ctrl-C; needs the extra web",
+                named="TENURE_DEMO_WEB",
             ),
             # TENURE_CONNECT may name the store of a real service.
             Option(
@@ -137,11 +139,11 @@ class DemoStory:
         else:
             say("Three workers start. Each embeds a node, so they need no other server.", strong=True)
             say(
-                f"They have elected {self._until(self._raft_leader, 'no raft leader was elected')} as their raft leader."
+                f"They have elected {self._until(self._raft_leader, 'no Raft leader was elected')} as their Raft leader."
             )
         if stage.page:
             stage.page.start()
-            self._until(self._page_answers, "the page did not start")
+            self._until(self._page_answers, "the dashboard did not start")
             self._name_the_page()
         first = self._until(lambda: self._calls[:1], "no worker began the job")[0]
         say(f"The job {JOB!r} charges {stage.customers} customers. It runs in {first.worker}.")
@@ -153,7 +155,7 @@ class DemoStory:
         return self._summary()
 
     def stay(self) -> None:
-        """Keep the workers and the page running."""
+        """Keep the workers and the dashboard running."""
         self._name_the_page()
         self._report.note("Two more jobs run there, and one of them fails now and then. Ctrl-C ends the demo.")
         while True:
@@ -165,17 +167,17 @@ class DemoStory:
 
     def _kill_raft_leader(self) -> None:
         stage = self._stage
-        before = self._until(self._raft_leader, "no raft leader was elected")
-        label = self._until(self._raft_leader_that_does_not_bill, "the raft leadership did not move")
+        before = self._until(self._raft_leader, "no Raft leader was elected")
+        label = self._until(self._raft_leader_that_does_not_bill, "the Raft leadership did not move")
         if label != before:
-            self._report.note(f"The demo moves the raft leadership to {label}, so that its first kill spares the job.")
+            self._report.note(f"The demo moves the Raft leadership to {label}, so that its first kill spares the job.")
         killed_at = boot_clock()
         process = stage.workers.pop(label)
         process.kill()
-        self._report.say(f"kill -9 of the raft leader, which is now {label}.", strong=True)
-        successor = self._until(self._raft_leader, "no new raft leader was elected")
+        self._report.say(f"kill -9 of the Raft leader, which is now {label}.", strong=True)
+        successor = self._until(self._raft_leader, "no new Raft leader was elected")
         self._report.note(
-            f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the raft leader."
+            f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the Raft leader."
         )
         stage.workers[label] = process
         process.start()
@@ -196,7 +198,7 @@ class DemoStory:
         took = self._took("worker_killed", following.at - killed_at)
         key = "the same" if following.key == call.key else "another"
         self._report.note(
-            f"{took} later, {following.worker} goes on at customer {following.customer}, with {key} idempotency key."
+            f"{took} later, {following.worker} resumes at customer {following.customer}, with {key} idempotency key."
         )
         stage.workers[call.worker] = process
         process.start()
@@ -225,18 +227,18 @@ class DemoStory:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self._stage.page_port)) == 0
 
-    def _until(self, look: Callable[[], T | None], problem: str) -> T:
-        """Look until something is found. Each charge renews the patience."""
+    def _until(self, poll: Callable[[], T | None], problem: str) -> T:
+        """Call ``poll`` until it returns a result. Each charge restarts the timeout."""
         began = boot_clock()
         while True:
             with suppress(Unavailable, Indeterminate):
-                if found := look():
+                if found := poll():
                     return found
             for label, worker in self._stage.workers.items():
                 if not worker.alive:
                     raise CoordinationError(f"{label} ended by itself", "its log is above")
             if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _PATIENCE_S:
-                raise CoordinationError(problem, "the logs are above; a busy machine may need another try")
+                raise CoordinationError(problem, "the logs are above; a busy machine may need another attempt")
             if self._calls:
                 self._report.progress(self._calls[-1].customer, self._stage.customers)
             # Processes send no event when they are ready or gone.

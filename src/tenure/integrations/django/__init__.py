@@ -131,7 +131,7 @@ class LeaderCommand(BaseCommand):
 
     Attributes:
         leader_name: the name that is led; by default ``command:`` and the name of the command.
-        lease_time: seconds until the name is free after the command's machine died. The lease is renewed while the command runs.
+        lease_time: seconds until the lock is free after the command's machine died. The lease is renewed while the command runs.
     """
 
     leader_name: str | None = None
@@ -226,7 +226,7 @@ async def _lifespan(application: Callable[..., Awaitable[None]], scope: Message,
     try:
         await application(scope, hear, say)
     except Exception:
-        # Django raises at once: it has no lifespan.
+        # Django raises immediately, because it does not support the lifespan protocol.
         if seen:
             raise
     for event in ("lifespan.startup", "lifespan.shutdown"):

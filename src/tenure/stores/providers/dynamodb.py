@@ -59,10 +59,10 @@ class DynamodbStore(Store):
         self._table, self._options = found.hosts, found.options
         self._client: Any = None
 
-    def _ask(self, verb: str, *expected: str, **arguments: object) -> Any:
+    def _ask(self, operation: str, *expected: str, **arguments: object) -> Any:
         """An ``expected`` error is returned as a reply, with the field ``Error``."""
         try:
-            return getattr(self._client, verb)(TableName=self._table, **arguments)
+            return getattr(self._client, operation)(TableName=self._table, **arguments)
         except (EndpointConnectionError, ConnectTimeoutError) as error:
             raise Unavailable(str(error)) from None
         except NoCredentialsError as error:

@@ -78,11 +78,11 @@ class EtcdStore(Store):
             raise UsageError(text, "check the scheme and the port, and that etcd runs with --enable-grpc-gateway")
         raise OSError(text)
 
-    def _ask(self, verb: str, body: object, timeout: float) -> Reply:
-        reply = self._servers.ask("POST", f"/v3/kv/{verb}", body, self._headers, timeout)
+    def _ask(self, operation: str, body: object, timeout: float) -> Reply:
+        reply = self._servers.ask("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
         if reply.status != 200 and any(part in str(reply) for part in _NEW_TOKEN):
             self._log_in(timeout)
-            reply = self._servers.ask("POST", f"/v3/kv/{verb}", body, self._headers, timeout)
+            reply = self._servers.ask("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
         return self._checked(reply)
 
     def _key(self, key: str) -> str:

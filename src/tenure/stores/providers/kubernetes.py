@@ -145,9 +145,9 @@ class KubernetesStore(Store):
         assert self._server is not None
         # This also reads a rotated token.
         headers = {each["key"]: each["value"] for each in self._configuration.auth_settings().values() if each["value"]}
-        verb, until = method + path[:1], time.monotonic() + timeout
+        operation, until = method + path[:1], time.monotonic() + timeout
         reply = self._server.ask(method, self._leases + path, body, headers, timeout)
-        if reply.status in (401, 403) and verb not in self._allowed:
+        if reply.status in (401, 403) and operation not in self._allowed:
             # A server that is starting refuses every account. So only a refusal after it has reported ready is final.
             ready = self._server.ask("GET", "/readyz", None, headers, _left_s(until))
             if ready.status not in (200, 401):
@@ -156,10 +156,10 @@ class KubernetesStore(Store):
         if reply.status in (200, 201, 409) or (
             reply.status == 404 and reply.body.get("details", {}).get("kind") == "leases"
         ):
-            self._allowed.add(verb)
+            self._allowed.add(operation)
             return reply
         # An API server that has just started refuses accounts until it has loaded their roles.
-        if reply.status == 429 or (reply.status in (401, 403, 404) and verb in self._allowed):
+        if reply.status == 429 or (reply.status in (401, 403, 404) and operation in self._allowed):
             raise Unavailable(str(reply))
         if reply.status == 401:
             raise AuthenticationError(str(reply), "check the credentials of the kubeconfig or the pod")
