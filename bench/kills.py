@@ -23,7 +23,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from bench.periodic.jobs import EVERY_S, JOBS, LEASE_S, TURN_S, WORK_S
-from bench.report import ROOT, say, surroundings
+from bench.report import ROOT, argument_parser, say, surroundings
 from tenure.testing import NodeGroup, free_ports
 
 MACHINES = 3
@@ -268,12 +268,7 @@ def run_library(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        "python -m bench.kills",
-        description=DESCRIPTION,
-        epilog=EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = argument_parser("bench.kills", DESCRIPTION, EPILOG)
     parser.add_argument("libraries", nargs="*", metavar="LIBRARY", help=f"{', '.join(LIBRARIES)}; all by default")
     parser.add_argument("--form", action="append", choices=list(FORMS), help="only this form; may be repeated")
     parser.add_argument("--ticks", type=int, default=500, help="how many times are due (default 500)")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import platform
 import subprocess
@@ -68,3 +69,13 @@ def columns(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
         )
         for row in table
     ]
+
+
+def argument_parser(module: str, description: str, epilog: str | None = None) -> argparse.ArgumentParser:
+    """Return the parser for ``python -m MODULE``. Its help keeps the line breaks of the description and the epilog."""
+    return argparse.ArgumentParser(
+        f"python -m {module}",
+        description=description,
+        epilog=epilog,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )

@@ -19,7 +19,7 @@ from bench.billing.director import Director
 from bench.billing.service import Payments
 from bench.billing.workers import WORKERS
 from bench.peers import install, servers
-from bench.report import say
+from bench.report import argument_parser, say
 from tenure.jobs import RunState
 from tenure.testing import NodeGroup, free_ports
 from tests.support_postgres import running_postgres
@@ -49,12 +49,7 @@ It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psy
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        "python -m bench.billing",
-        description=DESCRIPTION,
-        epilog=EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = argument_parser("bench.billing", DESCRIPTION, EPILOG)
     add = parser.add_argument
     add("--items", type=int, default=100_000, help="customers to bill (default 100000)")
     add("--kills", type=int, default=1000, help="SIGKILLs of workers (default 1000)")

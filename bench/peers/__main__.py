@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -17,7 +16,7 @@ from bench.peers import install, page
 from bench.peers.page import GROUPS, PARTS, About, Group, Results, server_of
 from bench.peers.servers import SYSTEMS, Leader, version
 from bench.peers.users import WARM_UP_S
-from bench.report import ROOT, say, surroundings
+from bench.report import ROOT, argument_parser, say, surroundings
 
 ROUNDS = 5
 SECONDS = 1.0
@@ -134,12 +133,7 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        "python -m bench.peers",
-        description=DESCRIPTION,
-        epilog=EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = argument_parser("bench.peers", DESCRIPTION, EPILOG)
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; you may give several")
     parser.add_argument("--quick", action="store_true", help="one round of short measurements; the page is not written")
     parser.add_argument("--only", help="the peers to compare with, such as redis,etcd; the page is not written")

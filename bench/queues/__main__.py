@@ -16,7 +16,7 @@ from bench.billing.workers import BACKENDS
 from bench.peers import install
 from bench.queues.measure import RESUME_WITHIN_S, Bench
 from bench.queues.setting import Setting
-from bench.report import columns, say, surroundings
+from bench.report import argument_parser, columns, say, surroundings
 from tests.stores.support_postgresql import DurablePostgres
 
 LIBRARIES = ("tenure", "tenure-step", "procrastinate", "pgqueuer", "dbos")
@@ -39,9 +39,7 @@ The other libraries are installed into build/peers/ if your environment lacks th
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        "python -m bench.queues", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argument_parser("bench.queues", DESCRIPTION)
     add = parser.add_argument
     add("--only", nargs="+", choices=LIBRARIES, default=LIBRARIES, metavar="LIBRARY", help=", ".join(LIBRARIES))
     add("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=", ".join(PARTS))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.billing.service import Payments
 from bench.billing.workers import WORKERS
-from bench.report import say
+from bench.report import argument_parser, say
 from bench.unattended.application import NightlyShop
 from bench.unattended.stores import STORES, Fault
 from bench.unattended.trial import Halted, Trial
@@ -48,12 +48,7 @@ COMMON: dict[str, Fault] = {
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        "python -m bench.unattended",
-        description=DESCRIPTION,
-        epilog=EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = argument_parser("bench.unattended", DESCRIPTION, EPILOG)
     add = parser.add_argument
     add("stores", nargs="*", metavar="STORE", help=f"{', '.join(STORES)} (default: all)")
     add("--rounds", type=int, default=3, help="how often each fault occurs (default 3)")
