@@ -36,12 +36,12 @@ class Backup:
         fake.clock.advance(1)
 
 
-def work(job: tenure.jobs.JobView, seconds: float = 0) -> None:
+def work(job: tenure.jobs.Job, seconds: float = 0) -> None:
     with JobDriver(job) as driver:
         driver.advance(seconds)
 
 
-def finish_and_restore(fake: FakeCoordinator, job: tenure.jobs.JobView, after_s: float = 0, **options: Any) -> Backup:
+def finish_and_restore(fake: FakeCoordinator, job: tenure.jobs.Job, after_s: float = 0, **options: Any) -> Backup:
     """Restore a backup in which the run ``a`` has not begun, although it has finished since."""
     job.submit("a")
     backup = Backup(fake)
