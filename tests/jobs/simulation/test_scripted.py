@@ -65,7 +65,8 @@ def test_new_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: py
 def test_scheduled_run_that_is_lost_just_before_its_cursor_is_written_is_not_forgotten(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, write, lost = World("store", "lost writes", 0, [name], [], faults_s=30), JobStorage._write, []
+    world, write = World("store", "lost writes", 0, [name], [], faults_s=30), JobStorage._write
+    lost: list[str] = []
     store = world.server
     assert isinstance(store, SimulatedStore)
 
