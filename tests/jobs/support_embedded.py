@@ -1,0 +1,43 @@
+"""Three processes of ``program_embedded``, which form a Raft group."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.cli.support_cli import environ
+from tests.support_cluster import free_ports
+
+STEP_S = 3.0
+
+
+class Group:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.peers = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def start(self) -> None:
+        program = [sys.executable, "-m", "tests.jobs.program_embedded"]
+        self.processes = [
+            subprocess.Popen([*program, address, self.peers, str(self.directory)], env=environ())
+            for address in self.peers.split(",")
+        ]
+
+    def senders(self) -> list[int]:
+        path = self.directory / "mails"
+        return [int(pid) for pid in path.read_text().split()] if path.exists() else []
+
+    def log(self) -> str:
+        return "".join(path.read_text() for path in self.directory.glob("*.log"))
+
+    def stop_during_step(self, busy: int, gap_s: float) -> list[int]:
+        """Send TERM to all, ``gap_s`` apart and to the busy process last. End its step ``STEP_S`` later. Return the exit statuses."""
+        for process in sorted(self.processes, key=lambda process: process.pid == busy):
+            process.terminate()
+            time.sleep(gap_s)
+        time.sleep(STEP_S)
+        (self.directory / "finish").touch()
+        return [process.wait(60) for process in self.processes]
