@@ -12,6 +12,7 @@ from tenure.cluster.client.connect import open_client
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.witness import Witness
+from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
 from tenure.cluster.net import memory_pair
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Tls
@@ -131,6 +132,7 @@ def join(
     metrics: str | None = None,
     metrics_names: Iterable[str] = (),
     ready_timeout: Seconds = READY_TIMEOUT_S,
+    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
 ) -> Coordinator:
     """Become a node of a raft group, in this process. Programs that end should use ``connect``: they would take the majority with them.
 
@@ -150,6 +152,8 @@ def join(
         metrics, metrics_names: an address for Prometheus to scrape, and the names that the page may show with their holders.
         ready_timeout: seconds to wait for a raft leader, 0 to 1 day. 0 returns at once, so that your program starts although the
             other members do not run yet. Until they do, verbs raise ``Unavailable``, and latches and schedules wait.
+        drain_timeout: seconds, 0 to 1 day. If the other nodes would lose their quorum without this one, ``close`` keeps it running
+            for at most this long, so that they can finish their work and release their leases.
 
     Returns:
         A coordinator. Closing it stops the node, too. In a forked child it is a client of this node and its peers.
@@ -163,7 +167,10 @@ def join(
     config = node_config(
         listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
     )  # fmt: skip
-    patience_s = limit_s(ready_timeout, "ready_timeout")
+    return _start(config, node_id, limit_s(ready_timeout, "ready_timeout"), limit_s(drain_timeout, "drain_timeout"))
+
+
+def _start(config: NodeConfig, node_id: str | None, patience_s: float, drain_s: float) -> Coordinator:
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)
     node: Node | None = None
@@ -178,7 +185,9 @@ def join(
         if patience_s:
             io.run(node.ready(patience_s))
         connector = NodeConnector(node, config)
-        client = RaftBackend(connector, node_id=node_id, io=io, at_close=node.leave)
+        drain = NodeDrain(io.env, connector.sockets, drain_s, lambda: node, node.leave)
+        client = RaftBackend(connector, node_id=node_id, io=io, at_close=drain.close)
+        client.shutdown.drain = drain
         client.let_others_watch(node.server.table.cluster_id, node.net.boot_key)
         return Coordinator(client, functools.partial(open_client, connector.sockets, node_id=node_id), node_id)
     except BaseException:

@@ -253,15 +253,19 @@ class Node:
         self.server.client_connected(theirs)
         return ours, self.server.welcome(hello)
 
+    def voters(self) -> dict[str, bool]:
+        """Return the voting members, including this node, and whether each is connected."""
+        return {
+            member["node_id"]: member["connected"]
+            for member in self.raft.status()["members"]
+            if member["role"] in ("leader", "follower", "candidate")
+        }
+
     def leave(self) -> None:
         """Close the node of a program that ends. Warn if the other members have no majority without it."""
         if not self._closed:
-            members = [
-                member
-                for member in self.raft.status()["members"]
-                if member["role"] in ("leader", "follower", "candidate")
-            ]
-            left = sum(member["connected"] for member in members) - 1
+            members = self.voters()
+            left = sum(members.values()) - 1
             if 0 < left == len(members) // 2:
                 hint = "nothing is granted until a node is back; programs that end should use connect, not join"
                 logger.warning(

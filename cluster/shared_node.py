@@ -18,6 +18,7 @@ from typing import Final
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.witness import Witness
+from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
 from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
 from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.tls import Credentials, Tls
@@ -55,7 +56,7 @@ class SharedNode:
     A ``Connector`` of the client, used on the I/O thread's loop.
     """
 
-    def __init__(self, env: Env, config: NodeConfig, socket: Address) -> None:
+    def __init__(self, env: Env, config: NodeConfig, socket: Address, drain_s: float) -> None:
         self._env = env
         self._config = dataclasses.replace(config, also_listen=(socket,))
         self._socket = socket
@@ -63,6 +64,7 @@ class SharedNode:
         self._sockets = TcpConnector([own, *(peer for peer in config.peers if peer != own)], config.secrets, tls=tls)
         self.endpoints = self._sockets.endpoints
         self._node: Node | None = None
+        self.drain = NodeDrain(env, self._sockets, drain_s, lambda: self._node, self.close, shared=True)
         self._failure: CoordinationError | None = None
         self._witness: Witness | None = None
         self._lock: LockedFile | None = None
@@ -248,6 +250,7 @@ def join_or_connect(
     metrics_names: Iterable[str] = (),
     timeout: Seconds = TIMEOUT_S,
     ready_timeout: Seconds = READY_TIMEOUT_S,
+    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
 ) -> Coordinator:
     """Run one node of a raft group for all processes of this machine, such as the workers of a prefork server.
 
@@ -290,23 +293,25 @@ def join_or_connect(
     )
     socket = _socket_address(socket_path)
     patience_s = limit_s(ready_timeout, "ready_timeout")
+    drain_s = limit_s(drain_timeout, "drain_timeout")
     report_blocked_loop()
-    take_part = functools.partial(_take_part, config, socket, timeout, node_id)
+    take_part = functools.partial(_take_part, config, socket, timeout, node_id, drain_s)
     return Coordinator(take_part(patience_s), functools.partial(take_part, 0.0), node_id)
 
 
 def _take_part(
-    config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, patience_s: float
+    config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, drain_s: float, patience_s: float
 ) -> RaftBackend:
     io = IoThread("tenure-node", RealEnv)
 
     async def take() -> SharedNode:
-        return SharedNode(io.env, config, socket)
+        return SharedNode(io.env, config, socket, drain_s)
 
     try:
         seat = io.run(IoService(io, take, _end).begin())
         io.run(seat.settle())
-        client = RaftBackend(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.close)
+        client = RaftBackend(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.drain.close)
+        client.shutdown.drain = seat.drain
         client.let_others_watch()
         io.env.call_from_thread(seat.register_with, client.witness)
         with contextlib.ExitStack() as undo:

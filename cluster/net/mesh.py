@@ -137,6 +137,10 @@ class Mesh(FrameSink):
     def connected(self) -> frozenset[str]:
         return frozenset(peer for peer, stream in self._live.items() if stream.reason is None)
 
+    def hellos(self) -> dict[str, Hello]:
+        """Return the hello of each connected peer."""
+        return {peer: stream.hello for peer, stream in self._live.items() if stream.reason is None}
+
     def refusals(self) -> dict[str, CoordinationError]:
         return {
             peer: refused.error() for peer, link in self._links.items() if (refused := link.dialer.refused) is not None

@@ -16,7 +16,8 @@ def test_only_the_program_that_takes_the_majority_with_it_warns(caplog: pytest.L
     caplog.set_level("INFO", "tenure")
     with ExitStack() as stack:
         first, second, _ = (
-            stack.enter_context(tenure.join(node, nodes, ephemeral=True, ready_timeout=0)) for node in nodes
+            stack.enter_context(tenure.join(node, nodes, ephemeral=True, ready_timeout=0, drain_timeout=0))
+            for node in nodes
         )
         assert first.acquire("formed", timeout=20) is not None
         eventually(lambda: caplog.text.count("peer.connected") >= 6, 10.0, "all nodes are connected")

@@ -34,7 +34,8 @@ def _arguments() -> argparse.Namespace:
 def _open(args: argparse.Namespace) -> tenure.Coordinator:
     if args.connect:
         return tenure.connect(args.connect)
-    return tenure.join(args.join, args.peers.split(","), data_dir=args.data_dir, durability="process")
+    # Tests stop the workers in turn, so the second one drains for its whole timeout while the third keeps working.
+    return tenure.join(args.join, args.peers.split(","), data_dir=args.data_dir, durability="process", drain_timeout=1)
 
 
 def main() -> int:

@@ -23,7 +23,7 @@ from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call, CallLoop
 from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.shutdown import FLUSH_S, Shutdown
+from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 from tenure.core.values import (
     ClusterStatus,
@@ -372,7 +372,7 @@ class Backend(ABC):
         waiter = ThreadWaiter()
         try:
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
-                waiter.patience(limit_s + FLUSH_S + CLOSE_GRACE_S)
+                waiter.patience(self.shutdown.longest_s(limit_s) + CLOSE_GRACE_S)
         except BaseException:
             self.shutdown.begin_and_end(limit_s)
             raise

@@ -317,6 +317,9 @@ class Coordinator(CandidateVerbs):
         ``Unavailable``. If several threads close the coordinator, the first limit to pass counts for all. If this call is interrupted or
         cancelled, the coordinator closes without it.
 
+        If this process is a Raft node that the others need for their quorum, it then keeps the node running while they finish their
+        work, for at most the ``drain_timeout`` of ``join``. ``limit=0`` skips that wait.
+
         Raises:
             UsageError: a bad ``limit``, or called on the coordinator's I/O thread.
         """

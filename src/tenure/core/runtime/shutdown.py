@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from tenure.core.held_leases import HeldLeases
 from tenure.core.runtime.call_loop import CallLoop
@@ -20,6 +20,15 @@ EXIT_S: Final = 1.5
 IDLE_LOOK_S: Final = 1.0
 
 
+class Drain(Protocol):
+    """Delays the end of a backend for at most ``timeout_s``, because other processes still depend on it."""
+
+    timeout_s: float
+
+    def finished(self) -> bool:
+        """Whether the backend may stop. Polled on the I/O thread, once the backend's own work has ended."""
+
+
 class Shutdown(ExitHook):
     """Ends one client.
 
@@ -28,6 +37,9 @@ class Shutdown(ExitHook):
     Args:
         io: the thread that belongs to this backend and ends with it, if there is one.
         at_close: called on the I/O thread once nothing is sent any more.
+
+    Attributes:
+        drain: what to wait for last. Closing with a limit of 0 skips it.
     """
 
     def __init__(
@@ -37,6 +49,7 @@ class Shutdown(ExitHook):
         self._held = held
         self._io = io
         self._at_close = at_close
+        self.drain: Drain | None = None
         self._timer: Timer | None = None
         self._close_by = float("inf")
         self._on_stopped: list[Callable[[], object]] = []
@@ -47,6 +60,11 @@ class Shutdown(ExitHook):
     def alive(self) -> bool:
         """Whether the backend can still answer."""
         return not self._loop.stopped and (self._io is None or self._io.alive)
+
+    def longest_s(self, limit_s: float) -> float:
+        """How long closing with this limit can take."""
+        drain = self.drain
+        return limit_s + FLUSH_S + (drain.timeout_s if drain is not None and limit_s else 0.0)
 
     def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
         """Start to close. ``done`` runs on the I/O thread when the backend has stopped. Returns False if it has stopped already.
@@ -96,6 +114,8 @@ class Shutdown(ExitHook):
             return
         self._on_stopped.append(done)
         self._close_by = min(self._close_by, loop.clock() + limit_s)
+        if not limit_s:
+            self.drain = None
         if loop.closing:
             return
         loop.closing = True
@@ -108,7 +128,7 @@ class Shutdown(ExitHook):
         self._step(0.0)
 
     def _step(self, flush_until: float) -> None:
-        """Wait for the holders, then until ``flush_until`` for the requests that are under way, then stop."""
+        """Wait for the holders, then until ``flush_until`` for the requests that are under way, then drain."""
         loop, held = self._loop, self._held
         self._timer = None
         now = loop.clock()
@@ -121,9 +141,15 @@ class Shutdown(ExitHook):
                 held.remove_all()
             flush_until = now + FLUSH_S
         if flush_until and (not (callers_busy or loop.live) or now >= flush_until):
-            self._stop()
+            self._stop_when_drained()
         else:
             self._timer = loop.call_later(CLOSE_POLL_S, self._step, flush_until)
+
+    def _stop_when_drained(self) -> None:
+        if self.drain is None or self.drain.finished():
+            self._stop()
+        else:
+            self._timer = self._loop.call_later(CLOSE_POLL_S, self._stop_when_drained)
 
     def _stop(self) -> None:
         loop = self._loop

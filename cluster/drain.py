@@ -1,0 +1,133 @@
+"""Keeps an embedded node running at close while other processes still need its vote.
+
+When all processes of an embedded group are stopped together, the idle ones finish first. If they took the quorum with them, the others
+could neither save the results of their work nor release their leases.
+
+A closing node announces itself by holding a client connection to each peer, under a client id that the peer can derive. It counts on a
+peer to stay only after that peer has accepted the announcement. So of two nodes that close at the same moment, at least one knows about
+the other, and they cannot both rely on each other for the quorum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.node import Node
+from tenure.cluster.platform.ports import Connection, Env, Hello
+from tenure.core.errors import CoordinationError
+
+logger = logging.getLogger(__name__)
+
+DRAIN_TIMEOUT_S: Final = 20.0
+# A worker still writes its history just after it has released its lease.
+IDLE_S: Final = 0.5
+RETRY_S: Final = 0.2
+
+
+def _announcement_id(hello: Hello) -> bytes:
+    """Return the client id with which this node announces its close. It differs for each start of the node."""
+    return b"closing:" + bytes(hello.boot or b"")
+
+
+class NodeDrain:
+    """See ``shutdown.Drain``. Use it on the node's event loop.
+
+    Args:
+        node: returns the node that this process runs, if any.
+        stop: stops the node.
+        shared: each node serves several processes, so its close does not mean that all of them have finished.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        sockets: TcpConnector,
+        timeout_s: float,
+        node: Callable[[], Node | None],
+        stop: Callable[[], object],
+        *,
+        shared: bool = False,
+    ) -> None:
+        self.timeout_s = timeout_s
+        self._env = env
+        self._sockets = sockets
+        self._node = node
+        self._stop = stop
+        self._shared = shared
+        self._began: float | None = None
+        self._leases_seen_at = 0.0
+        self._announcing: dict[str, asyncio.Task[None]] = {}
+        self._announced: dict[str, Connection] = {}
+
+    def finished(self) -> bool:
+        node, now = self._node(), self._env.clock()
+        if node is None or node.failure is not None or not self.timeout_s:
+            return True
+        if self._began is None or node.server.table.lease_count:
+            self._leases_seen_at = now
+        voters = node.voters()
+        peers = {peer: hello for peer, hello in node.net.hellos().items() if peer in voters}
+        for peer in peers.keys() - self._announcing.keys():
+            self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
+        working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
+        reason = self._reason_to_stop(len(voters) // 2 + 1, len(peers), working, now)
+        if self._began is None:
+            self._began = now
+            if reason:
+                return True
+            logger.info("node.draining node=%s timeout_s=%g", node.address, self.timeout_s)
+        if reason:
+            logger.info("node.drained node=%s after_ms=%d reason=%s", node.address, (now - self._began) * 1000, reason)
+            return True
+        if now - self._began >= self.timeout_s:
+            logger.warning(
+                "node.drain_timeout node=%s timeout_s=%g still_running=%s leases=%d",
+                node.address,
+                self.timeout_s,
+                ",".join(sorted(working)) or "-",
+                node.server.table.lease_count,
+            )
+            return True
+        return False
+
+    def _reason_to_stop(self, quorum: int, connected: int, working: list[str], now: float) -> str:
+        """``working`` lists the connected peers that are not closing."""
+        staying = sum(peer in self._announced and self._announced[peer].reason is None for peer in working)
+        if staying >= quorum:
+            return "quorum_remains"
+        if not connected or connected + 1 < quorum:
+            return "no_quorum"
+        if not working and not self._shared:
+            return "all_closing"
+        if now - self._leases_seen_at >= IDLE_S:
+            return "no_leases"
+        return ""
+
+    async def _announce(self, node: Node, peer: str) -> None:
+        """Keep a connection open to the peer, also across its restarts."""
+        hello = Hello("client", node.address, _announcement_id(node.net.own_hello()))
+        while True:
+            if peer not in self._announced or self._announced[peer].reason is not None:
+                try:
+                    connection, _ = await self._sockets.open(self._env, peer, hello)
+                except (OSError, asyncio.TimeoutError, CoordinationError) as error:
+                    logger.debug("node.announce_failed node=%s peer=%s reason=%s", node.address, peer, error)
+                else:
+                    connection.on_closed = lambda reason: None
+                    connection.on_data = lambda data: None
+                    self._announced[peer] = connection
+            await asyncio.sleep(RETRY_S)
+
+    def close(self) -> None:
+        """Stop the node. The announcements end afterwards, so that no peer mistakes it for a node that stays."""
+        try:
+            self._stop()
+        finally:
+            for task in self._announcing.values():
+                task.cancel()
+            for connection in self._announced.values():
+                connection.close("this node stops")

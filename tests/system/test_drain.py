@@ -1,0 +1,147 @@
+"""An embedded node keeps running at close while the other processes need it for their quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import tenure
+import tenure.cluster
+from tests.support import eventually
+from tests.support_cluster import free_ports
+
+
+class Group:
+    """Three embedded nodes. By default a drain outlasts the test, so ``close`` returns only if the drain has a reason to end."""
+
+    def __init__(self, directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        self.opened: list[tenure.Coordinator] = []
+        self.pool = ThreadPoolExecutor(4)
+        self._directory = directory
+        self._caplog = caplog
+
+    def join(self, index: int, *, shared: bool = False, drain_timeout: float = 600) -> tenure.Coordinator:
+        address, data_dir = self.addresses[index], str(self._directory / str(index))
+        if shared:
+            coordinator = tenure.cluster.join_or_connect(
+                f"{data_dir}.sock",
+                address,
+                self.addresses,
+                data_dir=data_dir,
+                ready_timeout=0,
+                drain_timeout=drain_timeout,
+            )
+        else:
+            coordinator = tenure.join(
+                address, self.addresses, data_dir=data_dir, ready_timeout=0, drain_timeout=drain_timeout
+            )
+        self.opened.append(coordinator)
+        return coordinator
+
+    def start(self, *, shared: bool = False, drain_timeout: float = 600) -> list[tenure.Coordinator]:
+        nodes = [self.join(index, shared=shared, drain_timeout=drain_timeout) for index in range(3)]
+        for node in nodes:
+            node.state("formed", consistent=True, timeout=30)
+        eventually(lambda: all(each["connected"] for node in nodes for each in node.status().members), 30)
+        return nodes
+
+    def close(self, coordinator: tenure.Coordinator) -> Future[None]:
+        return self.pool.submit(coordinator.close)
+
+    def logged(self, event: str, index: int) -> str:
+        """Wait for a log event of one node, and return its message."""
+        prefix = f"{event} node={self.addresses[index]} "
+        eventually(lambda: prefix in self._caplog.text, 30, prefix)
+        return next(message for message in self._caplog.messages if message.startswith(prefix))
+
+
+@pytest.fixture
+def group(tmp_path_factory: pytest.TempPathFactory, caplog: pytest.LogCaptureFixture) -> Iterator[Group]:
+    caplog.set_level("INFO", "tenure")
+    yield (made := Group(tmp_path_factory.mktemp("drain"), caplog))
+    for coordinator in made.opened:
+        coordinator.close(limit=0)
+    made.pool.shutdown()
+
+
+def hold(coordinator: tenure.Coordinator) -> tenure.Lease:
+    lease = coordinator.acquire("work", lease_time=600, timeout=30)
+    assert lease is not None
+    return lease
+
+
+def test_nodes_that_close_together_keep_the_quorum_until_the_last_one_closes(group: Group) -> None:
+    first, second, busy = group.start()
+    # This lease is never released, like that of a crashed client. It must not delay the end.
+    hold(busy)
+    closing = [group.close(first), group.close(second)]
+    group.logged("node.draining", 0)
+    group.logged("node.draining", 1)
+    for number in range(20):
+        busy.records.put(f"result/{number}", b"saved", timeout=30)
+    assert not all(each.done() for each in closing)
+    busy.close(limit=0.001)
+    for each in closing:
+        each.result(30)
+
+
+def test_rolling_restart_does_not_wait_for_lease_holders(group: Group) -> None:
+    first, _, busy = group.start()
+    hold(busy)
+    group.close(first).result(30)
+    assert "reason=quorum_remains" in group.logged("node.drained", 0)
+
+
+def test_drain_ends_when_a_stopped_node_returns(group: Group) -> None:
+    first, second, busy = group.start()
+    hold(busy)
+    first.close()
+    closing = group.close(second)
+    group.logged("node.draining", 1)
+    group.join(0)
+    closing.result(30)
+    assert "reason=quorum_remains" in group.logged("node.drained", 1)
+
+
+def test_drain_ends_when_the_last_lease_is_released(group: Group) -> None:
+    first, second, busy = group.start()
+    lease = hold(busy)
+    first.close()
+    closing = group.close(second)
+    group.logged("node.draining", 1)
+    lease.release()
+    closing.result(30)
+    assert "reason=no_leases" in group.logged("node.drained", 1)
+
+
+def test_drain_is_bounded_by_its_timeout(group: Group) -> None:
+    first, second, busy = group.start(drain_timeout=0.1)
+    hold(busy)
+    first.close()
+    group.close(second).result(30)
+    assert group.addresses[2] in group.logged("node.drain_timeout", 1)
+
+
+def test_close_with_limit_zero_skips_the_drain(group: Group) -> None:
+    first, second, busy = group.start()
+    hold(busy)
+    first.close()
+    group.pool.submit(second.close, limit=0).result(30)
+
+
+def test_shared_nodes_wait_for_a_worker_that_does_not_run_a_node(group: Group) -> None:
+    nodes = group.start(shared=True)
+    busy = group.join(2, shared=True)
+    lease = hold(busy)
+    closing = [group.close(node) for node in nodes]
+    for index in range(3):
+        group.logged("node.draining", index)
+    for number in range(20):
+        busy.records.put(f"result/{number}", b"saved", timeout=30)
+    lease.release()
+    for each in closing:
+        each.result(30)
