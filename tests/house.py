@@ -67,19 +67,21 @@ class Import(NamedTuple):
     for_types: bool
 
 
-def imports(name: str) -> Iterator[Import]:
+@cache
+def imports(name: str) -> tuple[Import, ...]:
     """Every import of a Python file, those inside functions too. ``for_types``: under ``if TYPE_CHECKING``."""
     typed: set[int] = set()
     for node in nodes(name):
         if isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
             typed.update(id(inner) for inner in ast.walk(node))
+    found = []
     for node in nodes(name):
         if isinstance(node, ast.Import):
-            for alias in node.names:
-                yield Import(name, node.lineno, alias.name, id(node) in typed)
+            found += [Import(name, node.lineno, alias.name, id(node) in typed) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             module = "." * node.level + (node.module or "")
-            yield Import(name, node.lineno, module, id(node) in typed)
+            found.append(Import(name, node.lineno, module, id(node) in typed))
+    return tuple(found)
 
 
 def module_of(name: str) -> str:
@@ -132,7 +134,11 @@ def cython_imports(name: str) -> Iterator[tuple[str, bool]]:
 
 def function_lengths(name: str) -> Iterator[tuple[str, int, int]]:
     """``(name, first line, number of lines)`` of every function of a Python file, decorators not counted."""
-    for node in nodes(name):
+    # This reads every file of the project. Cached trees of them all would slow down each later garbage collection.
+    pending: list[ast.AST] = [ast.parse(read(name), name)]
+    while pending:
+        node = pending.pop()
+        pending += [child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr)]
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             assert node.end_lineno is not None
             yield node.name, node.lineno, node.end_lineno - node.lineno + 1

@@ -52,9 +52,8 @@ def test_the_leaders_link_is_taken_down_and_up_again(tmp_path: Path) -> None:
 @pytest.mark.shows("H10")
 def test_a_silent_leaders_successor_is_found_about_as_soon_as_after_a_kill(tmp_path: Path) -> None:
     with network(3) as net, inside(net.hub), NamespaceGroup(tmp_path, net, ("--durability", "process")) as group:
-        silent_s = min(_asks_after(group, net) for _ in range(3))
-        # No machine answers twice as fast only because it was asked again; the election itself takes up to 0.6 s.
-        assert silent_s < 1.8
+        # The best of three attempts counts, because a busy machine can only add time. The election itself takes up to 0.6 s.
+        assert any(_asks_after(group, net) < 1.8 for _ in range(3))
 
 
 @pytest.mark.shows("H8")

@@ -27,7 +27,7 @@ def python(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
     The dependencies come from this environment, so that the test needs no network: that the wheel names them is tested on its own.
     """
     directory = tmp_path_factory.mktemp("venv")
-    subprocess.run([sys.executable, "-m", "venv", str(directory)], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(directory)], check=True)
     python = directory / "bin" / "python"
     site = directory / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
     for name in ("pysyncobj", "msgpack", "cronsim"):
@@ -35,9 +35,9 @@ def python(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
         assert spec is not None
         assert spec.origin is not None
         (site / name).symlink_to(Path(spec.origin).parent)
-    subprocess.run(
-        [str(python), "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", str(built.wheel)], check=True
-    )
+    # With the checkout on PYTHONPATH, pip would take tenure for installed already.
+    install = ["install", "--quiet", "--ignore-installed", "--no-deps", "--no-index", str(built.wheel)]
+    subprocess.run([sys.executable, "-m", "pip", "--python", str(python), *install], check=True)
     return python
 
 

@@ -109,24 +109,40 @@ BREAKS_OF_LIVENESS: dict[str, Break] = {
 }
 # These take hundreds of seeds.
 RARE = ("a late reading of the clock taken for new",)
+# The seed that last revealed a fault. Starting there only saves time, because the other seeds follow if it no longer does.
+FOUND_AT = {
+    "no settling": 30,
+    "counting from the reply": 33,
+    "older rivals stay": 12,
+    "a live holder's transaction is aborted": 81,
+    "a dead waiter keeps its turn": 6,
+}
 
 
 def _cases(breaks: dict[str, Break]) -> list[Any]:
-    return [pytest.param(each, id=name, marks=[pytest.mark.long] * (name in RARE)) for name, each in breaks.items()]
+    return [
+        pytest.param(each, FOUND_AT.get(name, 0), id=name, marks=[pytest.mark.long] * (name in RARE))
+        for name, each in breaks.items()
+    ]
 
 
-@pytest.mark.parametrize("broken", _cases(BREAKS_OF_SAFETY))
-def test_break_of_safety_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) -> None:
+def _worlds(fault: str, seeds: int, first: int) -> Iterator[World]:
+    """Yield a world for each seed below ``seeds``, starting at ``first`` and wrapping around."""
+    return (World((first + offset) % seeds, fault) for offset in range(seeds))
+
+
+@pytest.mark.parametrize(("broken", "first"), _cases(BREAKS_OF_SAFETY))
+def test_break_of_safety_is_found(broken: Break, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, attribute, instead = broken
     monkeypatch.setattr(owner, attribute, instead)
-    assert any(World(seed, fault).run() for seed in range(1700))
+    assert any(world.run() for world in _worlds(fault, 1700, first))
 
 
-@pytest.mark.parametrize("broken", _cases(BREAKS_OF_LIVENESS))
-def test_break_of_liveness_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("broken", "first"), _cases(BREAKS_OF_LIVENESS))
+def test_break_of_liveness_is_found(broken: Break, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, attribute, instead = broken
     monkeypatch.setattr(owner, attribute, instead)
-    assert any(world.run() == [] and world.stuck for world in (World(seed, fault) for seed in range(100)))
+    assert any(world.run() == [] and world.stuck for world in _worlds(fault, 100, first))
 
 
 def test_name_that_a_killed_writer_blocks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,5 +156,5 @@ def test_name_that_a_killed_writer_blocks_is_found(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(records, "WRITES_MAX", 10**6)
     monkeypatch.setattr(Names, "settle", settle_all_or_nothing)
-    worlds = (World(seed, "killed writer") for seed in range(100))
+    worlds = _worlds("killed writer", 100, first=7)
     assert any(world.run() == [] and "'one' was not granted again" in world.stuck for world in worlds)

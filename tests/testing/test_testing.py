@@ -297,8 +297,8 @@ def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake:
             errors.append(error)
 
     def signalled() -> None:
-        os.kill(os.getpid(), signal.SIGUSR1)
-        eventually(lambda: errors)
+        # A signal that arrives just before the main thread blocks does not wake it, so send it until the handler has run.
+        eventually(lambda: errors or os.kill(os.getpid(), signal.SIGUSR1))
 
     lease = tenure_fake.acquire("job", lease_time=5)
     assert lease is not None
