@@ -74,12 +74,13 @@ def processes(tenure_group: NodeGroup, tmp_path: Path, request: pytest.FixtureRe
     made.close()
 
 
-def test_each_time_runs_in_one_process_also_when_the_leader_is_killed(processes: Processes) -> None:
+@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_each_time_runs_in_one_process_also_when_the_leader_is_killed(processes: Processes, kills: int) -> None:
     # Not the first run: on a busy machine the first leader begins late, and makes up for several times at once.
     began = time.time()
     for _ in range(3):
         processes.start()
-    for _ in range(3):
+    for _ in range(kills):
         leader = processes.leader(since=len(processes.ticks()) + 5)
         killed = processes.running.pop(leader)
         killed.kill()
@@ -88,7 +89,7 @@ def test_each_time_runs_in_one_process_also_when_the_leader_is_killed(processes:
         processes.leader(since=len(processes.ticks()))
     processes.leader(since=len(processes.ticks()) + 5)
     ticks = processes.ticks()
-    assert len({pid for _, pid in ticks}) >= 4
+    assert len({pid for _, pid in ticks}) > kills
     # Two processes that both ran the job would leave two lines for one time.
     for (at, pid), (later, other) in itertools.pairwise(sorted(ticks)):
         assert pid == other or later - at > EVERY_S / 2, (at, pid, later, other)

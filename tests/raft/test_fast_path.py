@@ -15,7 +15,7 @@ from tests.raft.lab import Link, World
 from tests.raft.profiles import PROFILES
 from tests.raft.sim import Weather
 
-SEEDS = range(5000, 5003)
+SEEDS = [5000, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5001, 5002))]
 
 
 class Recorded(Weather):
@@ -39,12 +39,12 @@ def play(profile: str, seed: int) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.timeout(300)
-def test_both_forms_send_and_write_the_same_bytes(profile: str) -> None:
-    for seed in SEEDS:
-        compiled = play(profile, seed)
-        with in_python():
-            assert play(profile, seed) == compiled
+def test_both_forms_send_and_write_the_same_bytes(profile: str, seed: int) -> None:
+    compiled = play(profile, seed)
+    with in_python():
+        assert play(profile, seed) == compiled
 
 
 def test_both_forms_give_short_and_long_records_the_same_checksum() -> None:

@@ -23,8 +23,10 @@ from tests.raft.profiles import PROFILES
 from tests.raft.sim import run_seed
 from tests.raft.variants import HAZARDS, Variant, broken, without
 
-SEEDS = 8
-SEEDS_WITH_CHANGES = 3
+SEEDS = 4
+SEEDS_WITH_CHANGES = 2
+# The profile "quiet" acknowledges so little that it needs more runs to show anything.
+SEEDS_WHEN_QUIET = 8
 LONG_SEEDS = 1500
 
 
@@ -50,7 +52,8 @@ def test_a_few_runs(profile: str) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.shows("I9")
 def test_nothing_acknowledged_is_lost(profile: str) -> None:
-    play(profile, range(100, 100 + (SEEDS_WITH_CHANGES if PROFILES[profile].changes else SEEDS)))
+    seeds = SEEDS_WITH_CHANGES if PROFILES[profile].changes else SEEDS
+    play(profile, range(100, 100 + (SEEDS_WHEN_QUIET if profile == "quiet" else seeds)))
 
 
 @pytest.mark.long

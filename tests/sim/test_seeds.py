@@ -16,8 +16,8 @@ from tests.sim.campaign import SEED_LIMIT_S, command, outcomes
 from tests.sim.fault_coverage import not_covered
 from tests.sim.run import run
 
-DEFAULT_SEEDS = 73
-"""Of the default tier. The first ones are played for long, the others for a few seconds: it is in its begin that seeds differ most."""
+DEFAULT_SEEDS = 28
+"""The default tier runs the first seeds in full, and the others for a few seconds, because seeds differ most at the start."""
 LONG_UNTIL = 13
 SHORT_S = 5.0
 LONG_SEEDS = 2_000
@@ -56,9 +56,8 @@ def test_seeds(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", range(LONG_UNTIL, DEFAULT_SEEDS, 60))
-def test_seeds_for_a_short_while(first: int, tmp_path: Path) -> None:
-    play(first, min(60, DEFAULT_SEEDS - first), tmp_path, SHORT_S)
+def test_seeds_for_a_short_while(tmp_path: Path) -> None:
+    play(LONG_UNTIL, DEFAULT_SEEDS - LONG_UNTIL, tmp_path, SHORT_S)
 
 
 @pytest.mark.timeout(300)

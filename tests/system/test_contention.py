@@ -28,14 +28,17 @@ def _longest_pause(runs: list[Run], begin: float, end: float) -> float:
 
 @pytest.mark.timeout(180)
 @pytest.mark.shows("I1", "I2")
-def test_eight_workers_while_the_raft_leader_is_killed_twice(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "kill_times", [pytest.param([1.0], id="once"), pytest.param([5.0, 12.0], id="twice", marks=pytest.mark.long)]
+)
+def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kill_times: list[float]) -> None:
     with NodeGroup(tmp_path) as group:
         workers = [Worker(number, tmp_path, ["--connect", group.endpoints, "--name", "job"]) for number in range(1, 9)]
         with working(workers):
             next_run_after(workers, 0.0, 20.0)
             begun = boot_clock()
             kills = []
-            for kill_at in (5.0, 12.0):
+            for kill_at in kill_times:
                 _wait_until(begun + kill_at)
                 leader = group.leader()
                 kills.append(boot_clock())
@@ -43,7 +46,7 @@ def test_eight_workers_while_the_raft_leader_is_killed_twice(tmp_path: Path) -> 
                 next_run_after(workers, kills[-1] + 0.1, 15.0)
                 _wait_until(boot_clock() + 1.0)
                 leader.start()
-            _wait_until(begun + 20.0)
+            _wait_until(begun + kill_times[-1] + 8.0)
             late = boot_clock() - 4.0
             for worker in workers:
                 assert worker.process is not None

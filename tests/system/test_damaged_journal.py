@@ -39,7 +39,7 @@ def _stop(node: NodeProcess) -> None:
 
 @pytest.mark.parametrize(
     ("leads", "end", "damage"),
-    [(False, _kill, _flip), (True, _stop, _cut)],
+    [(False, _kill, _flip), pytest.param(True, _stop, _cut, marks=pytest.mark.long)],
     ids=["a follower's, a bit is wrong", "the leader's, cut short"],
 )
 @pytest.mark.shows("I2", "I9")

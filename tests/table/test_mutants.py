@@ -12,7 +12,8 @@ from tests.table.encoding import Unreadable
 from tests.table.model import Model
 from tests.table.random_scripts import Author, Machine, Stage, perform
 
-SCRIPTS = 60
+# Some mutants need this many scripts.
+SCRIPTS = 300
 WRITES_MAX = 3
 
 
@@ -35,12 +36,12 @@ def objection_to(make: type[Model], seed: int, kind: tuple[int, int, int], *, be
     return ""
 
 
-def first_objection(make: type[Model], *, beside_the_table: bool) -> str:
+def first_objection(make: type[Model], *, beside_the_table: bool, scripts: int = SCRIPTS) -> str:
     """The first objection of any script, with or without records and candidates; empty if there is none."""
     kinds = [(0, 0, 3), (40, 0, 1), (0, 60, 3)]
     first = kinds[1 if make in mutants_records.ALL else 2 if make in mutants_candidates.ALL else 0]
     for kind in sorted(kinds, key=lambda kind: kind != first):
-        for seed in range(SCRIPTS if make is Model else 5 * SCRIPTS):  # Some mutants are rare.
+        for seed in range(scripts):
             found = objection_to(make, seed, kind, beside_the_table=beside_the_table)
             if found:
                 return found
@@ -58,6 +59,7 @@ def test_the_witness_alone_finds_what_breaks_an_invariant(mutant: type[Model]) -
     assert mutants.BREAKS_AN_INVARIANT[mutant] in objection
 
 
-def test_the_right_model_is_not_objected_to() -> None:
-    assert first_objection(Model, beside_the_table=True) == ""
-    assert first_objection(Model, beside_the_table=False) == ""
+@pytest.mark.parametrize("scripts", [10, pytest.param(60, marks=pytest.mark.long)])
+@pytest.mark.parametrize("beside_the_table", [True, False])
+def test_the_right_model_is_not_objected_to(beside_the_table: bool, scripts: int) -> None:
+    assert first_objection(Model, beside_the_table=beside_the_table, scripts=scripts) == ""

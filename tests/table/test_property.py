@@ -53,7 +53,7 @@ def test_table_and_model_agree(seed: int) -> None:
         play(random.Random(seed * 1_000 + script), 60)
 
 
-@pytest.mark.parametrize("seed", range(10, 14))
+@pytest.mark.parametrize("seed", [10, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(11, 14))])
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
 def test_table_and_model_agree_on_long_scripts(seed: int) -> None:
     for script in range(10):

@@ -99,7 +99,7 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
     assert len(table.scan(b"", b"b" * 300, 0, 100, 0)[0]) == 6, "any name is a place to continue from"
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 8))])
 @pytest.mark.slow
 def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) -> None:
     """Also while the table sorts. The index grows meanwhile, and the name after which a page ended may be gone."""
