@@ -209,10 +209,13 @@ class Process:
             self._look(lease)
         return got
 
-    def probe(self, name: str, wait_s: float) -> Program:
-        spec = AcquireSpec((name.encode(),), 3000, round(wait_s * 1000), NAMES[name][-1], 0, True, b"", b"probe", True)
+    def probe(self, names: tuple[str, ...], wait_s: float) -> Program:
+        most = min(NAMES[name][-1] for name in names)
+        spec = AcquireSpec(
+            tuple(map(str.encode, names)), 3000, round(wait_s * 1000), most, 0, True, b"", b"probe", True
+        )
         for lease in (yield from self._acquire(spec)):
-            self.world.probes.remove(name)
+            self.world.probes.discard(names)
             lease.give_back()
             yield self.holding.release(lease, Outcome.COMPLETED)
 

@@ -4,7 +4,7 @@ A world has two phases. In the first, messages are lost or late, processes are f
 leases. Each world also has one fault of its own: see ``FAULTS``. In the second phase the network and the processes are healthy,
 although a wrong clock stays wrong. Safety is checked throughout, and these promises of liveness after the last fault:
 
-- Every name is granted again within ``REGRANT_S``, and a distant caller that queues gets it within ``QUEUED_S``.
+- Every name is granted again within ``REGRANT_S``, and a distant caller that queues for one name or all is served within ``QUEUED_S``.
 - Every revocation and every record write of a healthy holder succeeds, and no error is reported as an outage.
 - No healthy holder loses its lease.
 """
@@ -78,7 +78,7 @@ class World:
         self.revoked: set[int] = set()
         self.wrong: list[str] = []
         self.stuck: list[str] = []
-        self.probes = set(NAMES)
+        self.probes = {*((name,) for name in NAMES), tuple(NAMES)}
         self._queue: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
         self._names = (f"p{number}" for number in itertools.count())
@@ -111,7 +111,7 @@ class World:
                 self.now, _, timer = heapq.heappop(self._queue)
                 if not timer.cancelled:
                     timer.work()
-        self.stuck += [f"a caller that queued for {name!r} did not get it" for name in sorted(self.probes)]
+        self.stuck += [f"a caller that queued for {names} was not served" for names in sorted(self.probes)]
         for name in NAMES:
             if not any(each == name and 0 <= at - self.calm_at <= REGRANT_S for each, at in self.told.values()):
                 self.stuck.append(f"{name!r} was not granted again")
@@ -126,8 +126,8 @@ class World:
 
     def _probe(self) -> None:
         process = self.start(0.04, 0)
-        for name in NAMES:
-            process.follow(process.probe(name, QUEUED_S))
+        for names in sorted(self.probes):
+            process.follow(process.probe(names, QUEUED_S))
 
     # Faults.
 

@@ -166,7 +166,7 @@ class Coordinator(CandidateVerbs):
     ) -> LeaseSet | None:
         """Get leases on all of ``names`` in one step, or on none. 1 to 64 different names; its other arguments as in ``acquire``.
 
-        The request waits in the queues of all names at once, so no order of names can cause a deadlock.
+        The order of ``names`` cannot cause a deadlock. While the call waits for one name, later callers for the others may have to wait.
         """
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(

@@ -11,14 +11,14 @@ from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Grants, Write
 from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
-from tenure.core.lease_state import RENEW_AT, LeaseState
+from tenure.core.lease_state import RENEW_AT, LeaseState, counted_from
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime.waiters import look_for_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
 from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal
-from tenure.stores.rules.leases import Hold, LeaseRules
+from tenure.stores.rules.leases import CONFIRM_EVERY_S, Hold, LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.records import RecordWrite
 from tenure.stores.rules.requests import Rule, Sleep
@@ -41,6 +41,8 @@ RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 RENEWAL_PATIENCE: Final = 0.1
 # A grant that took longer than this part of the time between two renewals is renewed immediately.
 LATE_GRANT: Final = 0.25
+# ``acquire_all`` renews the names that it has held for longer than this part of the time between two renewals before it returns.
+STALE_HOLD: Final = 0.1
 # A name is crowded if renewals keep its document busy for more than this part of the time.
 CROWDED: Final = 0.3
 _OBSTACLES: Final = {
@@ -111,7 +113,9 @@ class Holding:
     ) -> Task[Grants]:
         """Get all names of ``spec``, or none."""
         wait_until = self.loop.clock() + spec.wait_ms / 1000
+        # Both lists outlive the rule, which is restarted after a lost answer.
         requests: list[Acquisition] = []
+        holds: list[Hold] = []
 
         def rule(task: Task[Grants]) -> Rule[Grants]:
             if self.on_first_use is not None:
@@ -121,7 +125,7 @@ class Holding:
                 requests.extend(
                     Acquisition(name.decode(), self.loop.new_id(), spec, self.client, veto) for name in spec.names
                 )
-            return self._acquire(requests, wait_until, task)
+            return self._acquire(requests, holds, wait_until, task)
 
         about = "acquire " + ", ".join(repr(name.decode()) for name in spec.names)
         task = Task(self.loop, about, rule, timeout_s, waits=True)
@@ -129,33 +133,63 @@ class Holding:
         task.ended, task.undo = functools.partial(self._acquired, requests), self._give_back
         return task
 
-    def _acquire(self, requests: list[Acquisition], wait_until: float, task: Task[Grants]) -> Rule[Grants]:
-        """Wait for one name while holding none, then take the others in order. If one is taken, give all back and wait for that one."""
-        ordered = sorted(requests, key=lambda request: request.name)
-        awaited = ordered[0]
-        while True:
-            for request in ordered:
-                if request is not awaited and (request.tokens or request.queued):
-                    yield from self.grants.withdraw(request)
-            holds: dict[str, Hold] = {}
-            for request in (awaited, *(each for each in ordered if each is not awaited)):
-                hold = yield from self._wait(task, request, 0.0 if holds else wait_until)
-                if hold is None:
-                    awaited = request
-                    break
-                holds[request.name] = hold
-            else:
-                if self.loop.clock() < min(hold.deadline for hold in holds.values()):
-                    return [self._lease(request.spec, holds[request.name]) for request in requests]
-                continue
-            for request in ordered:
-                if request.tokens or request.queued:
-                    yield from self.grants.withdraw(request)
-            if self.loop.clock() >= wait_until:
-                return None
-            yield Sleep(self.loop.random.uniform(0.0, POLL_MIN_S))
+    def _acquire(
+        self, requests: list[Acquisition], holds: list[Hold], wait_until: float, task: Task[Grants]
+    ) -> Rule[Grants]:
+        """Take the names in sorted order, and keep them in ``holds`` while waiting for the next.
 
-    def _wait(self, task: Task[Grants], request: Acquisition, wait_until: float) -> Rule[Hold | None]:
+        A caller never holds a name that sorts after the one it waits for, so callers cannot deadlock. If it loses a name, it therefore
+        gives up the later ones before it starts again.
+        """
+        ordered, spec = sorted(requests, key=lambda request: request.name), requests[0].spec
+        while True:
+            yield from self._withdraw_all(ordered[len(holds) + 1 :])
+            if len(holds) == len(ordered):
+                if spec.wait_ms:
+                    yield from self._keep(holds[:-1], spec, STALE_HOLD)
+                if not self._any_lost(holds):
+                    by_name = {hold.name: hold for hold in holds}
+                    return [self._lease(spec, by_name[request.name]) for request in requests]
+                holds.clear()
+            elif hold := (yield from self._wait(task, ordered[len(holds)], holds, wait_until)):
+                holds.append(hold)
+            else:
+                lost = self._any_lost(holds)
+                holds.clear()
+                yield from self._withdraw_all(ordered)
+                if not lost:
+                    return None
+
+    def _any_lost(self, holds: list[Hold]) -> bool:
+        return any(hold.deadline <= self.loop.clock() for hold in holds)
+
+    def _granted_ms(self, spec: AcquireSpec, hold: Hold) -> int:
+        return round(min(spec.lease_ms, self.rules.grace.trust_s(hold.epoch) * 1000))
+
+    def _withdraw_all(self, requests: list[Acquisition]) -> Rule[None]:
+        for request in requests:
+            if request.tokens or request.queued:
+                yield from self.grants.withdraw(request)
+
+    def _keep(self, holds: list[Hold], spec: AcquireSpec, after: float = 1.0) -> Rule[float]:
+        """Renew the names that ``acquire_all`` has so far, if ``after`` times the usual interval has passed since their last renewal.
+
+        Returns when the next renewal is due. If a name is lost, its deadline becomes 0.
+        """
+        due = float("inf")
+        for hold in holds:
+            granted_ms = self._granted_ms(spec, hold)
+            every_s = min(CONFIRM_EVERY_S, granted_ms / 1000 * RENEW_AT)
+            is_due = self.loop.clock() >= counted_from(hold.deadline, granted_ms) + every_s * after
+            if is_due and (yield from self.rules.renew(hold, spec.lease_ms / 1000)):
+                hold.deadline = 0.0
+            due = min(due, counted_from(hold.deadline, granted_ms) + every_s)
+        return due
+
+    def _wait(
+        self, task: Task[Grants], request: Acquisition, holds: list[Hold], wait_until: float
+    ) -> Rule[Hold | None]:
+        """Wait for one name, and renew ``holds`` meanwhile. Returns None if the time is over, or if one of those is lost."""
         loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
         task.listen(NAMES + request.name, request.id)
         while True:
@@ -165,6 +199,9 @@ class Holding:
                 return got
             if got.why == "again":
                 continue
+            renew_at = yield from self._keep(holds, request.spec)
+            if self._any_lost(holds):
+                return None
             if got.why == "grace":
                 yield from self.sit_out(task, about, got.seconds)
                 continue
@@ -182,7 +219,7 @@ class Holding:
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
-            yield Sleep(max(0.001, min(pause_s, got.seconds)))
+            yield Sleep(max(0.001, min(pause_s, got.seconds, renew_at - loop.clock())))
 
     def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
@@ -200,7 +237,7 @@ class Holding:
         yield Sleep(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
-        entry, trust_s = hold.entry, self.rules.grace.trust_s(hold.epoch)
+        entry, hold.granted_at = hold.entry, self.loop.clock()
         lease = StoreLease(
             self.held,
             hold.name.encode(),
@@ -212,7 +249,7 @@ class Holding:
             spec.auto_extend,
         )
         lease.hold, lease.min_s, lease.free_early = hold, spec.min_ms / 1000, spec.free_early
-        lease.granted_ms = round(min(spec.lease_ms, trust_s * 1000))
+        lease.granted_ms = self._granted_ms(spec, hold)
         lease.renew = functools.partial(self._renew_soon, lease)
         lease.renew_every_s = self.rules.renew_every_s(spec, hold.epoch)
         self.unreleased += 1

@@ -51,7 +51,7 @@ class Hold:
 
     Attributes:
         entry: as last written.
-        granted_at: a time after the grant.
+        granted_at: a time after the grant, from which ``min_lease_time`` counts.
         end: the latest end that was ever requested. No stamp ends earlier, because any of them may be the one that counts.
         deadline: until when the holder may work.
         epoch: of the last confirmed renewal.
