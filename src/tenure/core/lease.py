@@ -7,11 +7,13 @@ import contextlib
 import functools
 import logging
 import weakref
-from types import TracebackType
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Final, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend
-from tenure.core.errors import CoordinationError, LeaseLostError, LossReason, UsageError, lost_error
+from tenure.core.errors import CoordinationError, LossReason, UsageError, lost_error
 from tenure.core.lease_state import Confidence, LeaseState, LostEvent
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.forks import this_process
@@ -20,6 +22,13 @@ from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
 from tenure.core.values import ExtendOutcome, Outcome
 
 logger = logging.getLogger(__name__)
+
+# The garbage collector reports a suspended generator's lease as unreachable before it runs the generator's clean-up, which may still
+# need the lease. So an abandoned lease is released this much later.
+ABANDONED_AFTER_S: Final = 5.0
+
+B = TypeVar("B", bound="Block")
+A = TypeVar("A", bound="AsyncBlock")
 
 
 def note_end(error: BaseException | None, *leases: LeaseBase) -> None:
@@ -47,6 +56,18 @@ def _dropped(state: LeaseState, _: object) -> None:
             "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
             state.shown, state.token,
         )  # fmt: skip
+
+
+def _abandoned(backend: Backend, state: LeaseState, _: object) -> None:
+    """A ``with`` block is over, but did not release its lease. This may run anywhere, so the I/O thread does the work."""
+
+    def release() -> None:
+        if not state.reason:
+            logger.warning("lease.block_abandoned name=%s token=%d", state.shown, state.token)
+            backend.begin_release(state, Outcome.CANCELLED, None)
+
+    if not state.reason and state.process is this_process():
+        backend.loop.post(backend.loop.call_later, ABANDONED_AFTER_S, release)
 
 
 class LeaseBase:
@@ -135,6 +156,20 @@ class LeaseBase:
         """
         return self
 
+    @property
+    def _leases(self) -> Sequence[LeaseBase]:
+        return (self,)
+
+    def _tie_to(self, manager: object) -> None:
+        """Release an auto-extended lease if its context manager becomes unreachable.
+
+        A signal handler can raise before the first instruction of ``__exit__``, where no ``try`` helps. The ``with`` statement holds a
+        reference to its context manager, so this never ends a block that is still open.
+        """
+        state = self._state
+        if isinstance(state.handle, weakref.ref):
+            state.handle = weakref.ref(manager, functools.partial(_abandoned, self._backend, state))
+
     def _lease_ms(self, lease_time: object) -> int:
         return self._state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
 
@@ -152,36 +187,108 @@ class LeaseBase:
         self._backend.check_process()
         self._backend.begin_release(self._state, outcome, None)
 
-    def _unreleased(self, error: CoordinationError) -> None:
-        """Log that a release is not confirmed. The body of the ``with`` block has ended, and its own outcome counts."""
-        logger.warning("lease.release_unconfirmed name=%s token=%d error=%s", self.name, self.token, error)
 
-
-def enter(*leases: LeaseBase) -> None:
-    """Begin a ``with`` block. If a lease is over, the block's work does not begin, so nobody else would give the leases back.
-
-    Raises:
-        LeaseLostError: a lease is lost, or was released.
-    """
-    try:
+def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome) -> None:
+    """Release leases while an exception propagates. In a forked child it does nothing, because they belong to the parent."""
+    with contextlib.suppress(UsageError):
         for lease in leases:
-            lease.check()
-    except LeaseLostError:
-        # Not in a forked child: its parent may hold them.
-        with contextlib.suppress(UsageError):
-            for lease in leases:
-                lease.release_soon(Outcome.NOT_STARTED)
-        raise
+            lease.release_soon(outcome)
 
 
-class Lease(LeaseBase):
+def _enter(leases: Sequence[LeaseBase]) -> None:
+    for lease in leases:
+        lease._tie_to(lease)
+        lease.check()
+
+
+def _exit_soon(leases: Sequence[LeaseBase], error: BaseException | None) -> None:
+    note_end(error, *leases)
+    release_all_soon(leases, outcome_of(error))
+
+
+def _unreleased(lease: LeaseBase, failure: CoordinationError, error: BaseException | None) -> None:
+    """The release at the end of a block has failed. Only misuse is raised, and never in place of the block's own error."""
+    if error is None and isinstance(failure, UsageError):
+        raise failure
+    logger.warning("lease.release_unconfirmed name=%s token=%d error=%s", lease.name, lease.token, failure)
+
+
+class Block(ABC):
+    """``with`` for one lease or several. A signal handler can raise after any call, so each method is a single ``try``."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def _leases(self) -> Sequence[LeaseBase]: ...
+    @abstractmethod
+    def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool: ...
+
+    def __enter__(self: B) -> B:
+        try:
+            _enter(self._leases)
+            return self
+        except BaseException:
+            release_all_soon(self._leases, Outcome.NOT_STARTED)
+            raise
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            if on_io_thread():
+                _exit_soon(self._leases, error)
+            else:
+                note_end(error, *self._leases)
+                self.release(outcome_of(error))
+        except CoordinationError as failure:
+            _unreleased(self._leases[0], failure, error)
+        except BaseException:
+            _exit_soon(self._leases, error)
+            raise
+
+
+class AsyncBlock(ABC):
+    """``Block`` for tasks."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def _leases(self) -> Sequence[LeaseBase]: ...
+    @abstractmethod
+    async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool: ...
+
+    async def __aenter__(self: A) -> A:
+        try:
+            _enter(self._leases)
+            return self
+        except BaseException:
+            release_all_soon(self._leases, Outcome.NOT_STARTED)
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            if isinstance(error, GeneratorExit):
+                # A coroutine that is being closed must not await.
+                _exit_soon(self._leases, error)
+            else:
+                note_end(error, *self._leases)
+                await self.release(outcome_of(error))
+        except CoordinationError as failure:
+            _unreleased(self._leases[0], failure, error)
+        except BaseException:
+            _exit_soon(self._leases, error)
+            raise
+
+
+class Lease(LeaseBase, Block):
     """One grant, for blocking callers. Use it once: a released or lost lease never comes back, so acquire again.
 
     Keep the lease while your work runs. If you drop an auto-extended lease without a release, the client keeps renewing it and logs a
     warning, because the work may still be running.
 
     ``with lease:`` raises ``LeaseLostError`` on entry if the lease is over. It releases the lease on every way out, and never hides an
-    error of its body. On an I/O thread it only begins the release.
+    error of its body. On an I/O thread it only begins the release. A lease that was entered is also released, a few seconds later, if it
+    becomes unreachable without ``__exit__``.
     """
 
     __slots__ = ()
@@ -245,33 +352,21 @@ class Lease(LeaseBase):
                 until the lease could have expired by itself.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
-        backend = self._backend
-        backend.check_blocking()
-        waiter = ThreadWaiter(backend.loop.wake_soon)
-        reason = backend.begin_release(self._state, outcome, waiter)
+        try:
+            backend = self._backend
+            backend.check_blocking()
+            waiter = ThreadWaiter(backend.loop.wake_soon)
+            reason = backend.begin_release(self._state, outcome, waiter)
+        except UsageError:
+            raise
+        except BaseException:
+            # A signal handler has raised.
+            release_all_soon(self._leases, outcome)
+            raise
         return reason is not None and bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED
 
-    def __enter__(self) -> Lease:
-        enter(self)
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        note_end(error, self)
-        outcome = outcome_of(error)
-        try:
-            if on_io_thread():
-                self.release_soon(outcome)
-            else:
-                self.release(outcome)
-        except CoordinationError as failure:
-            if error is None and isinstance(failure, ValueError):
-                raise
-            self._unreleased(failure)
-
-
-class AsyncLease(LeaseBase):
+class AsyncLease(LeaseBase, AsyncBlock):
     """One grant, for tasks: ``Lease`` with verbs that you await, and ``async with``. When the coroutine around an ``async with`` is
     closed, the block only begins the release.
 
@@ -301,7 +396,12 @@ class AsyncLease(LeaseBase):
 
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """See ``Lease.release``."""
-        freed = await self.begin_release(outcome)
+        try:
+            freed = await self.begin_release(outcome)
+        except BaseException:
+            # A signal handler may have raised before the release began.
+            release_all_soon(self._leases, outcome)
+            raise
         return freed and self._state.reason != LossReason.REVOKED
 
     def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
@@ -319,23 +419,3 @@ class AsyncLease(LeaseBase):
             # No event loop runs: the coroutine was closed. The lease is released, but nobody can wait for it.
             self.release_soon(outcome)
             raise
-
-    async def __aenter__(self) -> AsyncLease:
-        enter(self)
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        note_end(error, self)
-        outcome = outcome_of(error)
-        try:
-            if isinstance(error, GeneratorExit):
-                # A coroutine that is being closed must not await.
-                self.release_soon(outcome)
-            else:
-                await self.release(outcome)
-        except CoordinationError as failure:
-            if error is None and isinstance(failure, ValueError):
-                raise
-            self._unreleased(failure)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, LossReason
-from tenure.core.lease import AsyncLease, Lease, LeaseBase, enter, note_end, outcome_of
-from tenure.core.runtime.io_thread import on_io_thread
+from tenure.core.errors import CoordinationError, LossReason, UsageError
+from tenure.core.lease import AsyncBlock, AsyncLease, Block, Lease, LeaseBase, release_all_soon
 from tenure.core.runtime.waiters import ThreadWaiter
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 
@@ -22,15 +21,14 @@ def joined(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
     return Extended(min(remaining)) if len(remaining) == len(found) else Unknown()
 
 
-def _release_soon(leases: Iterable[LeaseBase], outcome: Outcome) -> None:
-    for lease in leases:
-        lease.release_soon(outcome)
-
-
-class LeaseSet(tuple[Lease, ...]):
+class LeaseSet(tuple[Lease, ...], Block):
     """Leases that were granted together, in the order of their names. A ``with`` block works as for a ``Lease``."""
 
     __slots__ = ()
+
+    @property
+    def _leases(self) -> Sequence[LeaseBase]:
+        return self
 
     def check(self) -> None:
         """Raises LeaseLostError if any lease is over."""
@@ -52,19 +50,20 @@ class LeaseSet(tuple[Lease, ...]):
         """Release all leases at once. Returns True if all were held until now. Errors as in ``Lease.release``, after every lease was
         tried.
         """
-        backend = self[0]._backend
-        backend.check_blocking()
         waiting: list[tuple[str, ThreadWaiter]] = []
-        for lease in self:
-            waiter = ThreadWaiter()
-            try:
-                reason = backend.begin_release(lease._state, outcome, waiter)
-            except BaseException:
-                # Ctrl-C: release the remaining leases, too.
-                _release_soon(self, outcome)
-                raise
-            if reason is not None:
-                waiting.append((reason, waiter))
+        try:
+            backend = self[0]._backend
+            backend.check_blocking()
+            for lease in self:
+                waiter = ThreadWaiter()
+                if (reason := backend.begin_release(lease._state, outcome, waiter)) is not None:
+                    waiting.append((reason, waiter))
+        except UsageError:
+            raise
+        except BaseException:
+            # A signal handler has raised.
+            release_all_soon(self, outcome)
+            raise
         ours = len(waiting) == len(self)
         failure: CoordinationError | None = None
         for reason, waiter in waiting:
@@ -76,28 +75,15 @@ class LeaseSet(tuple[Lease, ...]):
             raise failure
         return ours
 
-    def __enter__(self) -> LeaseSet:
-        enter(*self)
-        return self
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        note_end(error, *self)
-        outcome = outcome_of(error)
-        try:
-            if on_io_thread():
-                _release_soon(self, outcome)
-            else:
-                self.release(outcome)
-        except CoordinationError as failure:
-            if error is None and isinstance(failure, ValueError):
-                raise
-            self[0]._unreleased(failure)
-
-
-class AsyncLeaseSet(tuple[AsyncLease, ...]):
+class AsyncLeaseSet(tuple[AsyncLease, ...], AsyncBlock):
     """``LeaseSet`` for tasks."""
 
     __slots__ = ()
+
+    @property
+    def _leases(self) -> Sequence[LeaseBase]:
+        return self
 
     def check(self) -> None:
         """Raises LeaseLostError if any lease is over."""
@@ -115,27 +101,10 @@ class AsyncLeaseSet(tuple[AsyncLease, ...]):
             releasing = [lease.begin_release(outcome) for lease in self]
         except BaseException:
             # No event loop runs, as in ``AsyncLease``, or Ctrl-C.
-            _release_soon(self, outcome)
+            release_all_soon(self, outcome)
             raise
         freed = await asyncio.gather(*releasing, return_exceptions=True)
         for each in freed:
             if isinstance(each, BaseException):
                 raise each
         return all(freed) and all(lease._state.reason != LossReason.REVOKED for lease in self)
-
-    async def __aenter__(self) -> AsyncLeaseSet:
-        enter(*self)
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        note_end(error, *self)
-        outcome = outcome_of(error)
-        try:
-            if isinstance(error, GeneratorExit):
-                _release_soon(self, outcome)
-            else:
-                await self.release(outcome)
-        except CoordinationError as failure:
-            if error is None and isinstance(failure, ValueError):
-                raise
-            self[0]._unreleased(failure)

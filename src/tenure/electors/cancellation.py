@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
-from tenure.core.lease import AsyncLease
+from tenure.core.lease import AsyncLease, release_all_soon
 from tenure.electors import context
 from tenure.electors.base import holder_of
 from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun
@@ -52,10 +52,14 @@ async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: b
         return
     # No ``await`` between the grant and the ``try``, so no cancellation comes between them.
     try:
-        run.granted(lease)
-        await _work(run, lease, work, cancels)
-    finally:
-        await give_back(run, lease)
+        try:
+            run.granted(lease)
+            await _work(run, lease, work, cancels)
+        finally:
+            await give_back(run, lease)
+    except BaseException:
+        give_back_soon(run, lease)
+        raise
 
 
 async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bool) -> None:
@@ -187,10 +191,10 @@ async def give_back(run: ElectorRun[Any], lease: AsyncLease) -> None:
     """Release once, and wait for it. A cancellation meanwhile is kept in ``run.given_up`` and raised later (rule 5)."""
     if run.released:
         return
-    run.released = True
     try:
-        # From here on the release goes on even if nobody waits for it.
+        # From here on the release continues even if nobody waits for it.
         future = lease.begin_release(run.outcome())
+        run.released = True
         while not future.done():
             try:
                 await _end_of(future)
@@ -200,6 +204,13 @@ async def give_back(run: ElectorRun[Any], lease: AsyncLease) -> None:
     except CoordinationError as error:
         # The work is done, and the caller gets its result. The lease will expire.
         log.warning("release.unconfirmed name=%s token=%d error=%s", run.name, lease.token, error)
+
+
+def give_back_soon(run: ElectorRun[Any], lease: AsyncLease) -> None:
+    """Release without waiting, unless that has begun: the coroutine is being closed, or a signal handler has raised."""
+    if not run.released:
+        release_all_soon((lease,), run.outcome())
+        run.released = True
 
 
 def _leave(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
@@ -244,6 +255,8 @@ class BodyCancel:
     def arm(self, lease: AsyncLease) -> None:
         loop = asyncio.get_running_loop()
         self._disarm = lease.lost.on_set(lambda: call_loop(loop, lambda: self._cancel(lease)))
+        # Otherwise the lease would keep a finished task alive, and through its exception a block that has ended without ``__aexit__``.
+        self._task.add_done_callback(self.disarm)
 
     def _cancel(self, lease: AsyncLease) -> None:
         # The loop runs this callback, so the task waits at an ``await`` of the body, or has left it.
@@ -252,11 +265,16 @@ class BodyCancel:
             self._task.cancel(_LOST)
             log.warning("run.cancelled name=%s token=%d reason=%s", self._run.name, lease.token, lease.lost.reason)
 
+    def disarm(self, _: object = None) -> None:
+        self._over = True
+        self._task.remove_done_callback(self.disarm)
+        disarm, self._disarm = self._disarm, None
+        if disarm is not None:
+            disarm()
+
     def ended(self, error: BaseException | None) -> bool:
         """The body has ended with ``error``. Return True if this object's cancellation ended it, and no other."""
-        self._over = True
-        if self._disarm is not None:
-            self._disarm()
+        self.disarm()
         if not self._run.cancelled_on_loss:
             return False
         if sys.version_info >= (3, 11):

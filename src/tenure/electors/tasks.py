@@ -13,7 +13,7 @@ from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors import context
 from tenure.electors.base import ElectorBase, GroupBase
 from tenure.electors.callables import check_async, not_awaitable
-from tenure.electors.cancellation import BodyCancel, find_holder, give_back, lead
+from tenure.electors.cancellation import BodyCancel, find_holder, give_back, give_back_soon, lead
 from tenure.electors.results import RunResult
 from tenure.electors.run import ElectorRun, not_granted
 
@@ -139,37 +139,51 @@ class AsyncLeading(Generic[L]):
         except BaseException as error:
             self._run.unanswered(error)
             raise
-        if lease is not None:
+        if lease is None:
+            self._run.skipped()
+            if not self._optional:
+                raise not_granted(self._run.name)
+            return cast(L, None)
+        self._lease, self._cancel = lease, cancel
+        try:
+            lease._tie_to(self)
             self._run.granted(lease)
             if not self._run.may_begin():
                 await give_back(self._run, lease)
                 self._run.value()
-            self._lease = lease
             context.push(lease)
             if cancel is not None:
                 cancel.arm(lease)
-                self._cancel = cancel
-        else:
-            self._run.skipped()
-            if not self._optional:
-                raise not_granted(self._run.name)
-        return cast(L, lease)
+            return cast(L, lease)
+        except BaseException:
+            self._abort(lease)
+            raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         lease, run = self._lease, self._run
         if lease is None:
             return
-        by_us = self._cancel is not None and self._cancel.ended(error)
-        context.remove(lease)
-        if error is None:
-            run.completed(None)
-        else:
-            run.failed(error)
-        if isinstance(error, GeneratorExit):
-            # A coroutine that is being closed must not await. The release goes on by itself.
-            run.released = True
-            lease.release_soon(run.outcome())
-            return
-        await give_back(run, lease)
+        try:
+            if error is None:
+                run.completed(None)
+            else:
+                run.failed(error)
+            by_us = self._cancel is not None and self._cancel.ended(error)
+            context.remove(lease)
+            if isinstance(error, GeneratorExit):
+                # A coroutine that is being closed must not await.
+                give_back_soon(run, lease)
+                return
+            await give_back(run, lease)
+        except BaseException:
+            self._abort(lease)
+            raise
         if error is None or by_us or run.given_up is not None:
             run.value()
+
+    def _abort(self, lease: AsyncLease) -> None:
+        """Finish an entry or exit that has raised, for example because of a signal handler."""
+        if self._cancel is not None:
+            self._cancel.disarm()
+        context.remove(lease)
+        give_back_soon(self._run, lease)

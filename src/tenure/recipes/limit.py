@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, ExitStack
-from typing import Any, Generic, TypeVar
+from contextlib import AsyncExitStack, ExitStack
+from typing import Any, Generic, TypeVar, cast
 
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import RENEWED_LEASE_S
@@ -49,25 +50,34 @@ class _Places(Generic[B]):
         with self._change:
             self._taken.append((owner, place))
 
-    def take(self, owner: object) -> list[B]:
-        """Return the places to end: the newest one of ``owner``.
+    def discard(self, place: B) -> None:
+        with self._change:
+            self._taken = [each for each in self._taken if each[1] is not place]
 
-        A caller that leaves from another function than it entered has none. Its place ends when no block is open any more.
+    def take(self, owner: object, ended: list[list[B]]) -> None:
+        """Append the list of places to end to ``ended``: the newest one of ``owner``.
+
+        A caller that leaves from another function than it entered has none. Its place ends when no block is open any more. If a signal
+        handler interrupts this method and ``ended`` is still empty, nothing has changed.
         """
         with self._change:
-            own = [index for index, (each, _) in enumerate(self._taken) if each is owner]
-            ended = [self._taken.pop(own[-1])[1]] if own else []
-            self._unclaimed += not own
-            if self._unclaimed >= len(self._taken):
-                ended += [place for _, place in self._taken]
-                self._taken, self._unclaimed = [], 0
-            return ended
+            taken = list(self._taken)
+            own = [index for index, (each, _) in enumerate(taken) if each is owner]
+            places = [taken.pop(own[-1])[1]] if own else []
+            unclaimed = self._unclaimed + (not own)
+            if unclaimed >= len(taken):
+                places += [place for _, place in taken]
+                taken, unclaimed = [], 0
+            ended += [places]
+            self._taken, self._unclaimed = taken, unclaimed
 
 
-class Limit(ContextDecorator):
+class Limit:
     """Let at most ``at_most`` callers in at once, over all processes: ``with limit:`` or ``@limit``. One object serves many threads.
 
     Enter and leave in one ``with`` statement or exit stack. Otherwise a place stays taken until no block of this object is open.
+    Under a time limit that raises from a signal handler, prefer ``@limit``: ``with limit:`` keeps its place if the exception arrives
+    just before the first instruction of ``__exit__``.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
@@ -95,21 +105,39 @@ class Limit(ContextDecorator):
     def __call__(self, function: F) -> F:
         """Raises UsageError for a coroutine function, which would run after the place was given back. Use ``AsyncLimit`` for it."""
         check_sync(function)
-        return super().__call__(function)
+
+        @functools.wraps(function)
+        def limited(*args: Any, **kwargs: Any) -> Any:
+            with self._elector.leading(self._name):
+                return function(*args, **kwargs)
+
+        return cast(F, limited)
 
     def __enter__(self) -> Lease:
         body: Leading[Lease] = self._elector.leading(self._name)
         lease = body.__enter__()
-        self._places.add(_owner(), body)
-        return lease
+        try:
+            self._places.add(_owner(), body)
+            return lease
+        except BaseException:
+            # A signal handler has raised. ``body`` releases its lease when it becomes unreachable.
+            self._places.discard(body)
+            raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        ended: list[list[Leading[Lease]]] = []
+        try:
+            self._places.take(_owner(), ended)
+        finally:
+            if not ended:
+                # A signal handler has raised.
+                self._places.take(_owner(), ended)
         with ExitStack() as ending:
-            for place in self._places.take(_owner()):
+            for place in ended[0]:
                 ending.callback(place.__exit__, kind, error, trace)
 
 
-class AsyncLimit(AsyncContextDecorator):
+class AsyncLimit:
     """``Limit`` for tasks: ``async with limit:``, or ``@limit`` above a coroutine function."""
 
     def __init__(self, coordinator: AnyCoordinator, name: str, at_most: int, *, wait_time: float = 30.0) -> None:
@@ -120,15 +148,33 @@ class AsyncLimit(AsyncContextDecorator):
     def __call__(self, function: F) -> F:
         """Raises UsageError for a plain function. Use ``Limit`` for it."""
         check_async(function)
-        return super().__call__(function)
+
+        @functools.wraps(function)
+        async def limited(*args: Any, **kwargs: Any) -> Any:
+            async with self._elector.leading(self._name):
+                return await function(*args, **kwargs)
+
+        return cast(F, limited)
 
     async def __aenter__(self) -> AsyncLease:
         body = self._elector.leading(self._name)
         lease = await body.__aenter__()
-        self._places.add(_owner(), body)
-        return lease
+        try:
+            self._places.add(_owner(), body)
+            return lease
+        except BaseException:
+            # A signal handler has raised. ``body`` releases its lease when it becomes unreachable.
+            self._places.discard(body)
+            raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        ended: list[list[AsyncLeading[AsyncLease]]] = []
+        try:
+            self._places.take(_owner(), ended)
+        finally:
+            if not ended:
+                # A signal handler has raised.
+                self._places.take(_owner(), ended)
         async with AsyncExitStack() as ending:
-            for place in self._places.take(_owner()):
+            for place in ended[0]:
                 ending.push_async_callback(place.__aexit__, kind, error, trace)
