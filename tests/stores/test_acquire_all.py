@@ -21,7 +21,7 @@ def waiting_for_b(coordinator: tenure.Coordinator, threads: ThreadPoolExecutor, 
 
 def token_of(coordinator: tenure.Coordinator, name: str) -> int | None:
     leader = coordinator.state(name).leader
-    return leader and leader.token
+    return None if leader is None else leader.token
 
 
 def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordinator) -> None:
