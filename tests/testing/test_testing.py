@@ -296,14 +296,17 @@ def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake:
         except tenure.UsageError as error:
             errors.append(error)
 
-    def signalled() -> None:
+    def handled() -> bool:
         # A signal that arrives just before the main thread blocks does not wake it, so send it until the handler has run.
-        eventually(lambda: errors or os.kill(os.getpid(), signal.SIGUSR1))
+        if errors:
+            return True
+        os.kill(os.getpid(), signal.SIGUSR1)
+        return False
 
     lease = tenure_fake.acquire("job", lease_time=5)
     assert lease is not None
     # The clock is moving then, until the handler has run.
-    lease.lost.on_set(signalled)
+    lease.lost.on_set(lambda: eventually(handled))
     before = signal.signal(signal.SIGUSR1, handler)
     try:
         tenure_fake.clock.advance(6)
