@@ -13,6 +13,7 @@ import pytest
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
+from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import PENDING_S, JobStorage
 from tenure.jobs.sweep import promote
 from tenure.stores.lookup import NAMESPACE
@@ -174,7 +175,7 @@ def test_slow_submitter_keeps_its_entry_from_a_worker_that_is_about_to_delete_it
     def freeze() -> None:
         tenure_fake.clock.advance(PENDING_S + 1)
         (entry,) = entries(tenure_fake)
-        pool.submit(without_loop, storage.drop_entry(entry, None))
+        pool.submit(without_loop, storage.drop_entry(entry, None, watch=False))
         assert deleting.wait(20)
 
     def delay_the_deletion() -> None:
@@ -186,4 +187,27 @@ def test_slow_submitter_keeps_its_entry_from_a_worker_that_is_about_to_delete_it
     with ThreadPoolExecutor(1) as pool:
         assert job.submit("a")
         submitted.set()
+    assert states(tenure_fake) == {"a": "ready"}
+
+
+def test_worker_that_stood_still_does_not_delete_the_entry_of_a_run_written_since(tenure_fake: FakeCoordinator) -> None:
+    tenure.job(tenure_fake, "job")(lambda run: None).submit("a")
+    (entry,), storage = entries(tenure_fake), JobStorage(tenure_fake)
+    for _ in range(2):
+        tenure_fake.clock.advance(PENDING_S + 1)
+        assert not without_loop(storage.drop_entry(entry, None))
+    assert states(tenure_fake) == {"a": "ready"}
+
+
+def test_entry_of_a_submitter_whose_clock_is_behind_is_not_taken_for_an_old_one(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, worker = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)
+    monkeypatch.setattr(definition_of(job).storage, "clocks", lambda: (worker.now() - DAY,) * 2)
+
+    def consider() -> None:
+        without_loop(worker.drop_entry(entries(tenure_fake)[0], None))
+
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", consider)
+    assert job.submit("a")
     assert states(tenure_fake) == {"a": "ready"}

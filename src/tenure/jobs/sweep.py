@@ -158,7 +158,7 @@ async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str,
             if key not in listed:
                 await storage.write_entry(run)
         elif key in listed:
-            await storage.drop_entry(key, run)
+            await storage.drop_entry(key, run, watch=False)
 
 
 async def promote(storage: JobStorage) -> None:

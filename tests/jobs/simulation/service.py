@@ -42,12 +42,13 @@ class Call:
 class Service:
     """Attributes:
     trouble: the share of calls that are refused, and also the share of those that time out.
+    extra_key_s: how much longer than promised it remembers a key.
     on_call: called with a process right before its call leaves, and again when the call has arrived.
     """
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline, self._random = timeline, timeline.random
-        self.trouble = 0.0
+        self.trouble = self.extra_key_s = 0.0
         self.on_call: Callable[[Process], object] = lambda process: None
         self.calls: defaultdict[Effect, list[Call]] = defaultdict(list)
         self._by_key: defaultdict[str, list[Call]] = defaultdict(list)
@@ -62,6 +63,7 @@ class Service:
     async def send(self, effect: Effect, call: Call, key_ttl: float) -> str:
         """The service ignores a key that it has acted on within ``key_ttl``."""
         process: Any = asyncio.get_running_loop()
+        key_ttl += self.extra_key_s if key_ttl else 0.0
         self.on_call(process)
         await asyncio.sleep(0)
         timeline, draw, answer = self._timeline, self._random, process.create_future()

@@ -6,6 +6,7 @@ Faults happen until ``calm_at``. The seed chooses the jobs, and which of the ``C
 - A store that loses writes can lose a whole submitted run, or the record of a duplicate. An id that is submitted again after that, or
   after its retention, runs again.
 - A call that was overruled while it was under way is listed by its worker, so it is not listed if that worker dies first.
+- The age of a key is measured by the store's clock, so a key is trusted for too long by as much as that clock is set back.
 """
 
 from __future__ import annotations
@@ -277,6 +278,7 @@ class World:
         if self.fault == "store's clock":
             machine, error_s = self.server.machine, draw.choice((5.0, 25.0))
             self.disturbed_at = self.timeline.now + lasts_s + error_s
+            self.service.extra_key_s = error_s
         else:
             machine, error_s = draw.choice(list(self._victims) or [None]), draw.choice((5.0, 90.0, 30 * DAY_S))
             if machine is None or draw.random() < 0.4:

@@ -108,9 +108,9 @@ class Access:
     ) -> list[AnyLease] | None:
         """Acquire all of these names or none. It leaves the line as soon as they are no longer ``wanted``.
 
-        Without a fair queue over several names, it keeps each name while it waits for the next. So all callers must use the same order.
+        On a backend without ``acquire_all``, it keeps each name while it waits for the next. So all callers must use the same order.
         """
-        together = len(names) > 1 and self.backend.promises.acquire_all and self.backend.promises.fair_queue
+        together = len(names) > 1 and self.backend.promises.acquire_all
         held: list[AnyLease] = []
         try:
             for group in [names] if together else [[name] for name in names]:

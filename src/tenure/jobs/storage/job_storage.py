@@ -46,6 +46,7 @@ SOON_S: Final = 120.0
 # An entry whose run was never written is deleted after the first time. A writer that took longer than the second writes it again.
 PENDING_S: Final = 120.0
 SLOW_WRITER_S: Final = 30.0
+ORPHANS_KEPT: Final = 10_000
 # On a backend with little room, new runs are refused above this share of it, so that the open runs can still finish.
 FULL_AT: Final = 0.7
 ROOM_CHECK_S: Final = 5.0
@@ -68,6 +69,7 @@ class Shared:
         read_at: when the listing of ``controls`` and ``declared`` began.
         changes, changes_seen: how often this process has learned that they have changed, now and when that listing began.
         unrecorded: by job, the finished runs that are not in its history yet.
+        orphans_seen: when this process first saw each old entry whose run has not been written.
         listeners: they get this process's messages on a backend that can neither carry nor watch them.
     """
 
@@ -85,6 +87,7 @@ class Shared:
     unrecorded: defaultdict[str, deque[Summary]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
     )
+    orphans_seen: dict[str, float] = field(default_factory=dict)
     listeners: list[Callable[[str], object]] = field(default_factory=list)
 
 
@@ -270,18 +273,26 @@ class JobStorage(Access):
             entry.claimed_by = owner
             await self._try_save(entry_key, entry)
 
-    async def drop_entry(self, key: str, run: RunRecord | None) -> bool:
+    async def drop_entry(self, key: str, run: RunRecord | None, *, watch: bool = True) -> bool:
         """Delete an entry that its run does not name. Returns False if a write that names it may still arrive.
 
-        ``run`` must have been read after the entry was seen.
+        ``run`` must have been read after the entry was seen. The entry's age depends on its writer's clock, so with ``watch`` this
+        process also observes it for a while. A sweep cannot do that, because it may run in a short script.
         """
         parts = EntryKey.of(key)
-        if parts is not None and parts.base == (0 if run is None else run.revision):
-            entry = await self._read(Entry, key)
-            if entry is None:
-                return True
-            return self.earliest() - entry.run.updated >= PENDING_S and await self._delete(key, entry.revision)
-        await self._delete(key)
+        if parts is None or parts.base != (0 if run is None else run.revision):
+            await self._delete(key)
+        elif (entry := await self._read(Entry, key)) is not None:
+            if self.earliest() - entry.run.updated < PENDING_S:
+                return False
+            now, seen = self.monotonic(), self.shared.orphans_seen
+            if len(seen) > ORPHANS_KEPT:
+                seen.clear()
+            if watch and now - seen.setdefault(key, now) <= SLOW_WRITER_S:
+                return False
+            # This process may have stood still since it read the run.
+            run = await self.peek(parts.job, slot(entry.run.id))
+            return (run is None or run.entry != key) and await self._delete(key, entry.revision)
         return True
 
     def queue(self, job: str = "") -> AsyncIterator[tuple[list[Entry], bool]]:
