@@ -116,7 +116,7 @@ def test_an_interrupted_close_still_ends_the_io_thread(give_up: Callable[[Coordi
 @pytest.mark.slow
 @pytest.mark.shows("D3")
 def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backend, "FLUSH_S", 0.0)
+    monkeypatch.setattr("tenure.core.runtime.shutdown.FLUSH_S", 0.0)
     monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
     opened = tenure.local()
     held = opened.acquire("job")
