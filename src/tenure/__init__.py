@@ -32,6 +32,7 @@ __all__ = [
     "Lease",
     "LeaseLost",
     "LeaseLostError",
+    "NonRetryableError",
     "NotDone",
     "NotLeaderError",
     "Skipped",
@@ -81,7 +82,7 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
-    from tenure.jobs import NotDone, job, scheduled
+    from tenure.jobs import NonRetryableError, NotDone, job, scheduled
     from tenure.strategic.elector import StrategicLeaderElector
 else:
     __getattr__ = lazy.loader(
@@ -95,7 +96,7 @@ else:
             "core.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions leader_only current_lease assert_leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
-            "jobs": "job NotDone scheduled",
+            "jobs": "job NonRetryableError NotDone scheduled",
             "strategic.elector": "StrategicLeaderElector",
         },
     )

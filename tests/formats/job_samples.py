@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import json
+from datetime import date, datetime
+from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from tenure.jobs import records as r
 from tenure.jobs.codec import Stored, encode
@@ -15,7 +19,7 @@ OWNER = r.Owner("job/.worker/0a", 6)
 FAILURE = r.Failure(4.5, "ValueError: why", "host:1", '  File "a.py", line 1, in f\n')
 STEPS = {
     "charge": r.Step("k1", 2, done=True, result={"id": "é"}),
-    "print": r.Step("k3", 2, done=True, result_missing=True),
+    "print": r.Step("k3", 2, done=True, result_missing=True, first_sent=5.5),
     "mail": r.Step("k2", 2, new_keys=1, intents=[INTENT], key_ttl=60.0, noticed=6.5, checked_until=3.5),
 }
 ITEM = r.RunRecord(
@@ -27,7 +31,7 @@ ITEM = r.RunRecord(
     parent="night",
     unverified=True,
     wake_at=9.5,
-    work=[r.Work(4, STEPS, attempts=2, attempt=3)],
+    work=[r.Work(4, STEPS, attempts=2, attempt=3, progress_at=8.5)],
     job="billing",
 )
 RUN = r.RunRecord(
@@ -48,6 +52,9 @@ RUN = r.RunRecord(
     owner=OWNER,
     error="ValueError: why",
     traceback=FAILURE.traceback,
+    work=[
+        r.Work((UUID(int=1), Decimal("1.50"), date(2026, 1, 2), datetime(2026, 1, 2, 3, tzinfo=ZoneInfo("Asia/Seoul"))))
+    ],
     after=4,
     split=ITEM,
     misses=1,
@@ -78,7 +85,7 @@ SAMPLES: list[Stored] = [
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
     r.Swept(12.5, 11.5),
-    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, {"billing": 77}),
+    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, {"billing": 77}, {"mail": 20}),
     r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),
 ]
 

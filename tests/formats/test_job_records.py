@@ -13,8 +13,8 @@ import pytest
 
 import tenure
 from tenure.jobs import records
+from tenure.jobs.attempt.steps import key_of
 from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
-from tenure.jobs.steps import key_of
 from tenure.jobs.storage import Message, Ready, keys
 from tenure.jobs.times import run_id
 from tests.formats.job_samples import ITEM, SAMPLES, stored

@@ -491,17 +491,6 @@ def test_delayed_run_of_a_later_release_does_not_keep_the_others_out_of_the_queu
 # Mistakes in the function.
 
 
-@pytest.mark.parametrize("result", ["x" * 5000, object(), math.nan], ids=["large", "object", "nan"])
-def test_result_that_cannot_be_stored_fails_the_run_and_the_step_stays_done(
-    tenure_local: tenure.Coordinator, result: object
-) -> None:
-    calls: list[str] = []
-    job = stepping(tenure_local, lambda key: calls.append(key) or result)  # type: ignore[func-returns-value]
-    assert job.run("a").state == "failed"
-    tenure_local.jobs.retry("job", "a")
-    assert (job.run("a").state, len(calls)) == ("done", 1)
-
-
 @pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 12)], ids=["count", "size"])
 def test_step_without_room_for_its_result_is_not_called(
     tenure_local: tenure.Coordinator, result: str, most: int

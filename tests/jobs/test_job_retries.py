@@ -9,6 +9,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
+from tenure.jobs.states import WORKER_LOST
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, only, pages, states
 
@@ -71,7 +72,7 @@ def test_run_that_keeps_killing_its_worker_backs_off_and_then_fails(tenure_fake:
     tenure_fake.clock.advance(4)
     crash(job)
     state = job.run("a")
-    assert (state.state, state.attempts, state.error) == ("failed", 4, "its worker died or lost its lease")
+    assert (state.state, state.attempts, state.error) == ("failed", 4, WORKER_LOST)
 
 
 @pytest.mark.parametrize(("bad", "pauses"), [(50, 3), pytest.param(300, 6, marks=pytest.mark.long)])

@@ -37,20 +37,20 @@ EVENTS: dict[Event, Callable[[RunRecord], Transition]] = {
 
 # The state and the count of attempts after each event, for a run with two attempts. A dash means that the event is refused.
 TABLE = """
-event           ready        running      waiting      in_doubt     failed       done  cancelled
-claimed         running/3    running/3    running/3    in_doubt/3   -            -     -
-completed       -            done/0       -            done/0       -            -     -
-completed_late  -            -            -            -            -            -     -
-attempt_failed  -            waiting/2    -            waiting/2    -            -     -
-rejected        -            failed/2     -            failed/2     -            -     -
-doubted         -            in_doubt/1   -            in_doubt/1   -            -     -
-postponed       -            waiting/1    -            waiting/1    -            -     -
-handed_back     -            ready/1      -            ready/1      -            -     -
-abandoned       -            ready/2      -            ready/2      -            -     -
-resolved        -            -            ready/2      ready/0      ready/0      -     -
-retried         ready/0      ready/0      ready/0      ready/0      ready/0      -     -
-requeued        ready/2      running/2    waiting/2    in_doubt/2   failed/2     -     -
-cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -
+event           scheduled    ready        running      waiting      in_doubt     failed       done  cancelled
+claimed         running/3    running/3    running/3    running/3    in_doubt/3   -            -     -
+completed       -            -            done/0       -            done/0       -            -     -
+completed_late  -            -            -            -            -            -            -     -
+attempt_failed  -            -            waiting/2    -            waiting/2    -            -     -
+rejected        -            -            failed/2     -            failed/2     -            -     -
+doubted         -            -            in_doubt/1   -            in_doubt/1   -            -     -
+postponed       -            -            waiting/1    -            waiting/1    -            -     -
+handed_back     -            -            ready/1      -            ready/1      -            -     -
+abandoned       -            -            ready/2      -            ready/2      -            -     -
+resolved        -            -            -            ready/2      ready/0      ready/0      -     -
+retried         ready/0      ready/0      ready/0      ready/0      ready/0      ready/0      -     -
+requeued        scheduled/2  ready/2      running/2    waiting/2    in_doubt/2   failed/2     -     -
+cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 EXPECTED = {row[0]: dict(zip(HEADER[1:], row[1:], strict=True)) for row in ROWS}
@@ -96,6 +96,7 @@ def test_failed_run_of_a_schedule_is_finished_and_accepts_only_a_late_success(ev
 
 def test_when_a_run_may_be_claimed() -> None:
     assert {state: states.ready_at(run_in(state, wake_at=5.0)) for state in get_args(State)} == {
+        "scheduled": 5.0,
         "ready": 0.0,
         "running": 0.0,
         "waiting": 5.0,
@@ -160,8 +161,8 @@ def test_finished_run_keeps_neither_arguments_nor_results() -> None:
 def test_only_consecutive_split_off_items_count_as_misses() -> None:
     run, misses = run_in("running"), []
     for item, fails in enumerate([True, True, False, True]):
-        states.item_begins(run, item)
-        states.item_ends(run, EVENTS["attempt_failed"](run) if fails else None, NOW)
+        work = states.item_begins(run, item, None)
+        states.item_ends(run, work, EVENTS["attempt_failed"](run) if fails else None, NOW)
         misses.append(run.misses)
     assert (misses, run.after, run.items, run.items_split) == ([1, 2, 0, 1], 3, 4, 3)
     assert run.split is not None

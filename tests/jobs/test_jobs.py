@@ -260,7 +260,7 @@ async def _coroutine(*_: object) -> None:
         lambda c: tenure.job(c, "job", every=1, cron="@daily"),
         lambda c: tenure.job(c, "job")(_coroutine),
         lambda c: tenure.aio.job(c, "job")(only),  # type: ignore[arg-type]
-        lambda c: tenure.job(c, "job")(print).submit(17),  # type: ignore[arg-type]
+        lambda c: tenure.job(c, "job")(print).submit(1.5),  # type: ignore[arg-type]
         lambda c: tenure.job(c, "job")(print).submit("a", object()),
         lambda c: tenure.job(c, "job", backoff=(5, 1)),
         lambda c: tenure.job(c, "job", max_attempts=0),
@@ -284,7 +284,7 @@ def test_bad_argument_is_refused(tenure_local: tenure.Coordinator, mistake: Any)
         ("at_once", "concurrency="),
         ("keep", "retention="),
         ("poll", "workers are notified"),
-        ("retries", "max_attempts, resources"),
+        ("retries", "max_attempts, on_error"),
     ],
 )
 def test_removed_option_names_its_replacement(

@@ -17,6 +17,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.jobs.states import WORKER_LOST
 from tenure.jobs.storage.access import Access
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting
@@ -89,7 +90,7 @@ def test_run_whose_worker_is_killed_fails_until_the_next_one_succeeds(tenure_fak
         driver.advance(PERIOD)
         state = tenure_fake.jobs.state("job")
         assert (outcomes(tenure_fake), state.open, problem_ids(tenure_fake)) == (["failed"], (), ["job:failed"])
-        assert state.error == "its worker died or lost its lease"
+        assert state.error == WORKER_LOST
         driver.advance(PERIOD)
         assert (times.ran, problem_ids(tenure_fake)) == ([1, 2], [])
 

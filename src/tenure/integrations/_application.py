@@ -118,6 +118,8 @@ class Application(ABC):
         if settings.timezone is DEFAULT_ZONE:
             settings = replace(settings, timezone=self._timezone())
         kind: Any = AsyncJob if is_async(function) else Job
+        if callable(settings.on_error):
+            settings = replace(settings, on_error=self._error_handler(settings.on_error, is_async(function)))
         made: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
         if isinstance(made, Job):
             definition_of(made).around_loop = self._around_loop
@@ -185,6 +187,10 @@ class Application(ABC):
                 return function(*args)
 
         return functools.wraps(function)(call_async if is_async(function) else call)
+
+    def _error_handler(self, on_error: Callable[..., object], awaited: bool) -> Any:
+        wrapped = self._wrapped(on_error)
+        return functools.partial(asyncio.to_thread, wrapped) if awaited and not is_async(on_error) else wrapped
 
     def _pages(self, each: Callable[..., Any], awaited: bool) -> Any:
         if is_async(each):

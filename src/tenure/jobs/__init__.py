@@ -1,10 +1,11 @@
 """Work that one process of many does: jobs that are finished despite kills, and functions that run on a schedule."""
 
 from tenure.jobs.admin import AsyncJobs, Jobs
+from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
+from tenure.jobs.errors import NonRetryableError, NotDone
 from tenure.jobs.health import Problem
 from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun, SkippedTimes
-from tenure.jobs.steps import AsyncRun, NotDone, Run
 
 __all__ = [
     "AsyncJob",
@@ -14,6 +15,7 @@ __all__ = [
     "Job",
     "JobState",
     "Jobs",
+    "NonRetryableError",
     "NotDone",
     "Problem",
     "Run",

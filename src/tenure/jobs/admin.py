@@ -10,11 +10,12 @@ from datetime import datetime
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
 
 from tenure.core import arguments
+from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import health, states, status
-from tenure.jobs.codec import as_json
+from tenure.jobs.client import add_run, new_run, not_submittable
 from tenure.jobs.definition import version_of
 from tenure.jobs.executor import LEASE_WAIT_S, has_ended
 from tenure.jobs.health import Problem
@@ -28,10 +29,12 @@ from tenure.jobs.records import (
     Resolution,
     RunRecord,
     State,
+    Step,
 )
 from tenure.jobs.status import Doubt, JobState, RunState
 from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
 from tenure.jobs.times import ms_of
+from tenure.jobs.values import RunId, id_text, pack
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -73,9 +76,9 @@ class AsyncJobs:
         jobs = await status.read_status(self._storage)
         return health.problems(jobs, self._storage.now())
 
-    async def run(self, name: str, id: str) -> RunState:
+    async def run(self, name: str, id: RunId) -> RunState:
         """One run of a job, open or finished. Raises UsageError if there is no such run."""
-        found = await status.read_run(self._storage, job_name(name), id)
+        found = await status.read_run(self._storage, job_name(name), id_text(id))
         if found is None:
             raise UsageError(f"job {name!r} has no run {id!r}", "it was never submitted, or its retention has passed")
         return found
@@ -110,8 +113,28 @@ class AsyncJobs:
 
     # Commands for one run.
 
+    async def submit(
+        self, name: str, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None
+    ) -> bool:
+        """``Job.submit`` for a service that does not have the job's code. Any version of the job may execute the run.
+
+        Raises UsageError also if no job is registered under this name, which happens when its first worker starts.
+        """
+        run = new_run(self._storage, job_name(name), id, args, at, delay)
+        if (await self._registration(name)).kind != "job":
+            raise not_submittable(name)
+        return await add_run(self._storage, run)
+
     async def resolve(
-        self, name: str, id: str, *, done: bool, result: object = None, new_key: bool = False, token: int | None = None
+        self,
+        name: str,
+        id: RunId,
+        *,
+        done: bool,
+        result: object = None,
+        new_key: bool = False,
+        token: int | None = None,
+        step: str | None = None,
     ) -> None:
         """Record whether an in-doubt step took effect. The run then continues.
 
@@ -122,6 +145,8 @@ class AsyncJobs:
             done: True: it happened, and the step returns ``result``. False: the step calls again.
             new_key: call again with another idempotency key, because the service remembers an error under this one.
             token: ``Doubt.token`` of the call that you have checked. Pass it, so that your answer cannot settle a later call.
+            step: the name of the step. If a run has failed because a step's result could not be stored, pass that step's name
+                with ``done=True`` and ``result``. You can omit it if the run has no other such step and no doubt.
 
         Raises:
             UsageError: the run is not in doubt.
@@ -131,12 +156,18 @@ class AsyncJobs:
             raise UsageError("a step that is done needs no new key", "pass done=False, or omit new_key")
         if not done and result is not None:
             raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
-        stored = as_json(result, "the result", RESULT_MAX_BYTES)
+        id, stored = id_text(id), pack(result, "the result", RESULT_MAX_BYTES)
         storage, run = self._storage, await self._open_run(name, id)
+        if done and (result is not None or step) and (missing := _step_without_result(run, step)) is not None:
+            missing.result, missing.result_missing, missing.first_sent = stored, False, None
+            await storage.apply(run, states.retried(run))
+            return
         # Until a worker has applied a resolution, repeating it is harmless, and contradicting it is reported as such.
         undecided = run.state in ("in_doubt", "failed") or await storage.is_resolved(run)
         if (call := status.open_call(run)) is None or not undecided:
             raise UsageError(f"run {id!r} of {name!r} is {run.state}, not in doubt", "look at it again")
+        if step not in (None, call.step):
+            raise UsageError(f"run {id!r} is in doubt about step {call.step!r}, not {step!r}", "check that step")
         if token not in (None, call.token):
             raise VersionConflictError(
                 f"run {id!r} is in doubt about the call with token {call.token}, not {token}", "check that call"
@@ -150,8 +181,10 @@ class AsyncJobs:
                 f"run {id!r} has already been resolved as {answer}, by the {stands.by}", "the first resolution stands"
             )
 
-    async def retry(self, name: str, id: str, *, version: int | None = None, clear_suspect: bool = False) -> None:
-        """Let a run continue now, with all its attempts. Steps that are done stay done, and a doubt remains a doubt.
+    async def retry(self, name: str, id: RunId, *, version: int | None = None, clear_suspect: bool = False) -> None:
+        """Let a run continue now, with all its attempts, also if it was submitted for a later time.
+
+        Steps that are done stay done, and a doubt remains a doubt.
 
         Args:
             version: hand the run to this version of the job, after a rollback.
@@ -162,7 +195,7 @@ class AsyncJobs:
             UsageError: there is no such open run.
             Unavailable: a worker is executing it. Nothing was changed.
         """
-        storage, wanted = self._storage, None if version is None else version_of(version)
+        storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
         arguments.flag(clear_suspect, "clear_suspect")
         for pause_s in OWNER_WAIT_S:
             run = await self._open_run(name, id)
@@ -186,12 +219,15 @@ class AsyncJobs:
             await storage.release(barrier)
         return barrier is not None
 
-    async def cancel(self, name: str, id: str) -> None:
+    async def cancel(self, name: str, id: RunId) -> None:
         """End an open run for good. If it is running, it begins no further step or item, and its lease fails.
 
-        Items that it has split off are runs of their own, and continue. Raises UsageError if there is no such open run.
+        A call that has not returned after half a second is given up as at a ``timeout``, so the job's next run can begin beside it.
+        The run keeps showing a step whose outcome is unknown. Items that it has split off are runs of their own, and continue.
+
+        Raises UsageError if there is no such open run.
         """
-        storage, asked = self._storage, False
+        storage, id, asked = self._storage, id_text(id), False
         run: RunRecord | None = await self._open_run(name, id, undecided_ok=True)
         try:
             while run is not None and not run.finished:
@@ -327,6 +363,16 @@ class AsyncJobs:
         return run
 
 
+def _step_without_result(run: RunRecord, name: str | None) -> Step | None:
+    """The step of a stopped run whose result an operator is supplying."""
+    if run.owner is not None or run.state == "ready" or (name is None and run.current.open_step() is not None):
+        return None
+    found = {each: step for each, step in run.current.steps.items() if step.result_missing and name in (None, each)}
+    if len(found) > 1:
+        raise UsageError(f"the steps {', '.join(found)} of run {run.id!r} have no result", "pass step= to choose one")
+    return next(iter(found.values()), None)
+
+
 def _unknown(name: str) -> UsageError:
     return UsageError(
         f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names"
@@ -357,6 +403,7 @@ class Jobs:
     run = _blocking(AsyncJobs.run)
     runs = _blocking(AsyncJobs.runs)
     duplicates = _blocking(AsyncJobs.duplicates)
+    submit = _blocking(AsyncJobs.submit)
     resolve = _blocking(AsyncJobs.resolve)
     retry = _blocking(AsyncJobs.retry)
     cancel = _blocking(AsyncJobs.cancel)

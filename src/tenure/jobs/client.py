@@ -5,18 +5,21 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Final
 
+from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.electors.context import AnyLease
-from tenure.jobs import status, sweep
-from tenure.jobs.claim import Claim, owner_of
-from tenure.jobs.codec import NewerFormat, as_json, encode
-from tenure.jobs.definition import Definition
+from tenure.jobs import states, status, sweep
+from tenure.jobs.attempt.claim import Claim, owner_of
+from tenure.jobs.codec import NewerFormat, encode
+from tenure.jobs.definition import YEARS_MS, Definition, seconds
 from tenure.jobs.executor import LEASE_WAIT_S, attempt, holding, why_not
 from tenure.jobs.records import Owner, Registration, RunRecord
 from tenure.jobs.status import RunState
-from tenure.jobs.storage import ID_MAX_CHARACTERS, run_lease_name, slot
+from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, run_lease_name, slot
+from tenure.jobs.values import RunId, id_text, pack
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # A caller is not notified, so it polls for a pause this often.
@@ -29,6 +32,7 @@ class Caller:
 
     controls_age_s = CONTROLS_AGE_S
     resource_wait_s = LEASE_WAIT_S
+    in_callers_thread = True
 
     def __init__(self, lease: AnyLease) -> None:
         self.lease = lease
@@ -43,6 +47,43 @@ class Caller:
         pass
 
 
+def new_run(
+    storage: JobStorage, name: str, id: RunId, args: Sequence[object], at: datetime | None, delay: Seconds | None
+) -> RunRecord:
+    """The record for a submission, which any version of the job may execute. Raises UsageError for a bad argument."""
+    text = id_text(id)
+    if len(text) > ID_MAX_CHARACTERS:
+        raise UsageError(f"the id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
+    run = RunRecord(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
+    run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+    if at is not None and delay is not None:
+        raise UsageError("at and delay were both passed", "pass only one of them")
+    if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
+        raise UsageError(f"at must be a datetime with a time zone, got {at!r}", "for a duration, pass delay=")
+    now = storage.now()
+    due = now + seconds(0 if delay is None else delay, "delay") if at is None else at.timestamp()
+    if due > now + YEARS_MS / 1000:
+        raise UsageError(f"at={at} is more than ten years ahead", "pass an earlier time")
+    if due > now:
+        states.delay(run, due)
+    return run
+
+
+def not_submittable(name: str) -> UsageError:
+    return UsageError(f"{name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now")
+
+
+async def add_run(storage: JobStorage, run: RunRecord) -> bool:
+    """Returns False if the run's id is taken. Raises Unavailable if there is no room for a new run."""
+    try:
+        await storage.check_room(2 * len(encode(run)))
+    except CoordinationError:
+        if await status.read_run(storage, run.job, run.id) is None:
+            raise
+        return False
+    return await storage.create(run, notify=run.owner is None)
+
+
 class Client:
     """Any thread or task may use it."""
 
@@ -54,18 +95,14 @@ class Client:
         self._history_at = self._sweep_at = -math.inf
         self._attempts = 0
 
-    async def _new_run(self, id: str, args: Sequence[object]) -> RunRecord:
+    async def _new_run(
+        self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
+    ) -> RunRecord:
         job, storage = self._job, self._storage
         if job.single_attempt:
-            raise UsageError(
-                f"{job.name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now"
-            )
-        slot(id)
-        if len(id) > ID_MAX_CHARACTERS:
-            raise UsageError(
-                f"the id has {len(id)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it"
-            )
-        checked = as_json(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+            raise not_submittable(job.name)
+        run = new_run(storage, job.name, id, args, at, delay)
+        run.version, run.loop = job.version, job.each is not None
         if not self._registered:
             with contextlib.suppress(NewerFormat):
                 # Only a worker announces a schedule, because only a worker follows it.
@@ -75,30 +112,24 @@ class Client:
                         Registration(job.name, "job", version=job.version, resources=job.registration.resources),
                     )
             self._registered = True
-        run = job.new_run(id)
-        run.args = checked
         return run
 
-    async def submit(self, id: str, args: Sequence[object]) -> bool:
-        return await self._create(await self._new_run(id, args))
+    async def submit(
+        self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
+    ) -> bool:
+        return await self._create(await self._new_run(id, args, at, delay))
 
     async def _create(self, run: RunRecord) -> bool:
-        storage = self._storage
-        if self._expects_duplicates and await status.read_run(storage, run.job, run.id) is not None:
+        if self._expects_duplicates and await status.read_run(self._storage, run.job, run.id) is not None:
             return False
-        try:
-            await storage.check_room(2 * len(encode(run)))
-        except CoordinationError:
-            if await status.read_run(storage, run.job, run.id) is None:
-                raise
-            return False
-        created = await storage.create(run, notify=run.owner is None)
+        created = await add_run(self._storage, run)
         self._expects_duplicates = not created
         return created
 
-    async def run(self, id: str, args: Sequence[object]) -> RunState:
+    async def run(self, id: RunId, args: Sequence[object]) -> RunState:
         """Submit a run and make one attempt of it, if it is free and due."""
         job, storage, new = self._job, self._storage, await self._new_run(id, args)
+        id = new.id
         await storage.refresh_controls()
         async with (
             holding(job, [run_lease_name(job.name, id)], 0.0) as own,

@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Literal, TypeVar
 
 from tenure.core.errors import UsageError
+from tenure.jobs.values import Item, load_item, tagged
 
 # Development versions wrote format 1, with other keys and fields.
 OLDEST_FORMAT: Final = 2
 NOT_STORED: Final = {"stored": False}
 """The metadata of a field that exists only in memory."""
 _REQUIRED: Final = object()
-_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
 
 class Unreadable(UsageError):
@@ -53,9 +53,16 @@ _Load = Callable[[Any], Any]
 
 
 def encode(record: Stored) -> bytes:
-    return json.dumps(
-        {"format": record.FORMAT, **_fields_of(record)}, separators=(",", ":"), default=_fields_of
-    ).encode()
+    return _bytes_of({"format": record.FORMAT, **_fields_of(record)})
+
+
+def size_of(part: Part) -> int:
+    """How many bytes this takes within a record."""
+    return len(_bytes_of(part))
+
+
+def _bytes_of(value: object) -> bytes:
+    return _ENCODER.encode(value).encode("utf-8", "surrogatepass")
 
 
 def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
@@ -67,7 +74,7 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
             record: S = _load_part(kind, found)
             record.revision = revision
             return record
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
         raise Unreadable(
             f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
         ) from None
@@ -79,19 +86,12 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
     )
 
 
-def as_json(value: object, what: str, max_bytes: int) -> Any:
-    """Return ``value`` as a later attempt would read it. Raises UsageError if it is not JSON, or too large."""
-    try:
-        text = _ENCODER.encode(value)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(
-            f"{what} cannot be serialized as JSON: {error}", "use strings, finite numbers, lists and dicts"
-        ) from None
-    if len(text) > max_bytes:
-        raise UsageError(
-            f"{what} takes {len(text)} bytes as JSON, and the limit is {max_bytes}", "store an id instead of the data"
-        )
-    return json.loads(text)
+def _as_json(value: object) -> object:
+    """A loop's item is the only field that can have a type which JSON lacks."""
+    return _fields_of(value) if isinstance(value, Part) else tagged(value)
+
+
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=_as_json)
 
 
 def _fields_of(part: Part) -> dict[str, Any]:
@@ -131,6 +131,8 @@ def _loader(hint: Any) -> _Load:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if hint is Any:
         return lambda value: value
+    if hint == Item | None:
+        return lambda value: None if value is None else load_item(value)
     if origin is list:
         item = _loader(arguments[0])
         return lambda value: [item(each) for each in _checked((list,), value)]
@@ -148,7 +150,7 @@ def _loader(hint: Any) -> _Load:
     return functools.partial(_checked, (*options, int) if float in options else options)
 
 
-# An integer may be a very large item, but arithmetic on times must be able to convert it to a float.
+# Arithmetic on times must be able to convert an integer to a float.
 _LIMITS: Final[dict[type, float]] = {float: 1e18, int: 1e300}
 
 

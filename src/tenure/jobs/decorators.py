@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, Protocol, TypeVar, overload
 
+from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import this_process
@@ -22,6 +23,7 @@ from tenure.jobs.client import Client
 from tenure.jobs.definition import Definition, JobSettings, ScheduleSettings, takes
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_run_lease_of
+from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, Served
 
@@ -44,9 +46,17 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Callab
         every, cron, timezone, catch_up: its schedule, as for ``tenure.scheduled``. Without one, it runs what you ``submit``. The runs
             of a scheduled job hold the job's name, so two never run concurrently.
         each: makes a run a loop. ``each(run, after)`` returns the next page of items above ``after``, in ascending order. ``after`` is
-            None at first, and an empty page ends the run. Items are integers or strings. An item that does not finish is split off into
-            its own run.
-        resources: names that each run holds while it works. Jobs that share one never work at the same time.
+            None at first, and an empty page ends the run. An item is an integer, string, ``UUID``, ``Decimal``, ``date`` or
+            ``datetime``, or a tuple of these. An item that does not finish is split off into its own run.
+        item_concurrency: how many items of a loop run concurrently, up to 128, on threads of the process that has the loop. A kill
+            leaves up to this many doubts for steps without ``key_ttl``.
+        item_rate: how many items of one loop begin per second at most. Items that were split off do not count.
+        timeout: the longest time for one call of the function, which in a loop is one item. The attempt then fails with a
+            ``TimeoutError``. A task is cancelled. A thread cannot be stopped, so it may still be running beside the next attempt and the
+            next holder of a resource, although it can begin no step and its leases fail. That is why there is no default.
+        on_error: called as ``on_error(run, exception)`` after each failed attempt. It cannot run steps, and its own errors are logged.
+        resources: names that each run holds while it works. Jobs that share one never work at the same time, except for a call that
+            was given up after ``timeout`` or ``cancel``.
         version: raise it when the steps change. A worker leaves a run alone that a higher version has touched.
         max_attempts: a run fails after this many attempts without progress. A finished step or item is progress.
         backoff: the first and the longest delay between attempts. It doubles each time, less a random part of up to half.
@@ -105,7 +115,7 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
         catch_up: what happens to times that were missed, because no worker was running, the store was unavailable, or the previous run
             took longer. ``"latest"``: one run, for the newest of them. ``"all"``: one for each, oldest first. ``"none"``: no run.
         jitter: each process waits a random part of this long, up to a day, before it starts a run.
-        lease_time: as for ``tenure.job``.
+        lease_time, timeout, on_error: as for ``tenure.job``.
 
     Raises:
         UsageError: a bad argument.
@@ -155,7 +165,7 @@ def decorator(
             raise UsageError(
                 f"job {name!r} needs a function that does its work when it is called", "for a loop, pass each="
             )
-        if blocks and any(map(is_async, (function, definition.each))):
+        if blocks and any(map(is_async, (function, definition.each, definition.on_error))):
             raise UsageError(f"job {name!r} was given a coroutine function", "use tenure.aio.job for it")
         plain = inspect.isfunction(function) and not any(map(_may_await, (function, inspect.unwrap(function))))
         if not blocks and plain:
@@ -284,12 +294,15 @@ class Job(_JobBase):
 
     _threads: _Threads
 
-    def submit(self, id: str, *args: object) -> bool:
+    def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
         """Add a run. One of the processes that have started the job executes it, and this one need not be among them.
 
         Args:
-            id: a string of up to 255 characters. Derive it from your data, so that you can safely submit it again after an error.
-            args: JSON, at most 16 KiB together.
+            id: a string of up to 255 characters, an integer or a ``UUID``. Derive it from your data, so that you can safely submit it
+                again after an error.
+            args: JSON values, ``UUID``, ``Decimal``, ``date`` or ``datetime``, at most 16 KiB together.
+            at, delay: do not start it before this aware ``datetime``, or before this many seconds have passed. Until then its state is
+                ``"scheduled"``.
 
         Returns:
             False if a run with this id is open, or finished within the job's ``retention``. Then nothing has changed.
@@ -299,12 +312,13 @@ class Job(_JobBase):
             Unavailable: the run was not submitted, because of an outage, or because a Raft group has no room for more.
             Indeterminate: the run may have been submitted.
         """
-        return without_loop(self._client.submit(id, args))
+        return without_loop(self._client.submit(id, args, at, delay))
 
-    def run(self, id: str, *args: object) -> RunState:
+    def run(self, id: RunId, *args: object) -> RunState:
         """``submit``, and make one attempt in this thread. Returns the run's state after it, which says whether the function failed.
 
-        It makes no attempt if the run is not due, the job is paused, or a worker holds the run or one of the job's resources.
+        It makes no attempt if the run is not due, the job is paused, or a worker holds the run or one of the job's resources. With
+        ``timeout`` or ``item_concurrency``, the function runs on other threads while this one waits.
         """
         return without_loop(self._client.run(id, args))
 
@@ -338,12 +352,12 @@ class AsyncJob(_JobBase):
 
     _tasks: _Tasks
 
-    async def submit(self, id: str, *args: object) -> bool:
+    async def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
         """See ``Job.submit``."""
-        return await self._client.submit(id, args)
+        return await self._client.submit(id, args, at, delay)
 
-    async def run(self, id: str, *args: object) -> RunState:
-        """See ``Job.run``. The attempt is made in this task."""
+    async def run(self, id: RunId, *args: object) -> RunState:
+        """See ``Job.run``. The function runs in a child task, which is cancelled with this one."""
         return await self._client.run(id, args)
 
     def start(self) -> None:

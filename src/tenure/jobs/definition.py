@@ -31,7 +31,12 @@ R = TypeVar("R")
 
 YEARS_MS: Final = 10 * 366 * 24 * 3600 * 1000
 CONCURRENCY_MAX: Final = 1024
+ITEM_CONCURRENCY_MAX: Final = 128
+ITEM_RATES: Final = (0.001, 1_000_000)
 RESOURCES_MAX: Final = 62
+# A process stops serving a job when this many of its calls hang, or twice as many as run concurrently if that is more.
+ABANDONED_MAX: Final = 20
+SLOW_DOWN_MAX_S: Final = 1.0
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """Equal to UTC. A framework recognizes this object, and uses its own time zone instead."""
 
@@ -55,6 +60,8 @@ class Timing:
     timezone: str | tzinfo = DEFAULT_ZONE
     catch_up: CatchUp = "latest"
     lease_time: Seconds = RENEWED_LEASE_S
+    timeout: Seconds | None = None
+    on_error: Callable[[Any, Any], object] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +82,8 @@ class JobSettings(Timing):
     backoff: tuple[Seconds, Seconds] = (1, 3600)
     retention: Seconds = timedelta(days=7)
     concurrency: int = 4
+    item_concurrency: int = 1
+    item_rate: float | None = None
     accept_lost_writes: bool = False
 
 
@@ -108,6 +117,42 @@ class NeverRan(Exception):
     """A blocking job got an awaitable from the user's function, so the body of that function has not run."""
 
 
+class AbandonedCalls:
+    """The calls of a job that this process has given up, and that have not returned yet. Any thread may use it.
+
+    Attributes:
+        changed: called when ``is_full`` has changed.
+    """
+
+    def __init__(self, limit: int = ABANDONED_MAX) -> None:
+        self.limit = limit
+        self.changed: Callable[[], object] = lambda: None
+        self._calls: set[object] = set()
+        self._lock = threading.Lock()
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._calls) >= self.limit
+
+    def add(self, call: object) -> None:
+        self._change(self._calls.add, call)
+
+    def discard(self, call: object) -> None:
+        if call in self._calls:
+            self._change(self._calls.discard, call)
+
+    def _change(self, change: Callable[[object], None], call: object) -> None:
+        with self._lock:
+            before = self.is_full
+            change(call)
+            changed = self.is_full != before
+        if changed:
+            self.changed()
+
+
 @dataclass
 class Definition:
     """A job in one process.
@@ -116,9 +161,12 @@ class Definition:
         resources: the names that each run holds, sorted. They include the job's own name if it has a schedule.
         queues: it shares a resource with other jobs, so it waits in line for it.
         single_attempt: it is a schedule, whose function takes only the time.
+        slow_down_s: how long a loop waits after a service has refused a call without saying for how long.
         stopping: set when no further run or item may begin.
         probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
-        around_loop: surrounds all items of one attempt of a loop. A framework keeps its connections open in it.
+        around_loop: surrounds all items that one thread handles in an attempt. A framework keeps its connections open in it.
+        is_thread_bound: whether ``job.run`` must call the function in the current thread, as inside a test's transaction.
+        warned_steps: the steps of which this process has logged that their result cannot be stored.
         started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
         cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
     """
@@ -135,12 +183,20 @@ class Definition:
     retry: RetryPolicy = NO_RETRY
     retention: float = 0.0
     concurrency: int = 1
+    item_concurrency: int = 1
+    item_rate: float | None = None
+    slow_down_s: float = 0.0
+    timeout: float | None = None
+    on_error: Callable[..., object] | None = None
     accept_lost_writes: bool = False
     single_attempt: bool = False
     function: Callable[..., object] = print
     stopping: threading.Event = field(default_factory=threading.Event)
     probe: Callable[[str, str], object] = lambda when, step: None
     around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
+    is_thread_bound: Callable[[], bool] = lambda: False
+    abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
+    warned_steps: set[str] = field(default_factory=set)
     started_at: float | None = None
     cursor_ms: int | None = None
 
@@ -148,13 +204,17 @@ class Definition:
     def of(cls, storage: JobStorage, name: str, given: JobSettings | ScheduleSettings) -> Definition:
         """Raises UsageError for a bad option."""
         name, zone = job_name(name), timezone.utc if given.timezone is DEFAULT_ZONE else zone_of(given.timezone)
-        lease_time = arguments.lease_ms(given.lease_time) / 1000
+        common = cls(storage, name, zone, None, arguments.lease_ms(given.lease_time) / 1000, on_error=given.on_error)
+        if given.timeout is not None:
+            common.timeout = arguments.duration_ms(given.timeout, "timeout", 1, YEARS_MS) / 1000
+        if given.on_error is not None and not callable(given.on_error):
+            raise UsageError(
+                f"on_error must be a function, got {type(given.on_error).__name__}", "pass a function (run, exception)"
+            )
         if isinstance(given, ScheduleSettings):
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
             retention = seconds(JobSettings.retention)
-            return cls(
-                storage, name, zone, plan, lease_time, resources=(name,), retention=retention, single_attempt=True
-            )
+            return replace(common, plan=plan, resources=(name,), retention=retention, single_attempt=True)
         if given.each is not None and not callable(given.each):
             raise UsageError(
                 f"each must be a function, got {type(given.each).__name__}",
@@ -162,17 +222,25 @@ class Definition:
             )
         timed, shared = given.every is not None or given.cron is not None, _resources(given.resources)
         concurrency = _count(given.concurrency, "concurrency", CONCURRENCY_MAX)
-        return cls(
-            storage,
-            name,
-            zone,
-            Plan(given.every, given.cron, 0.0, given.catch_up, zone) if timed else None,
-            lease_time,
+        item_concurrency = _count(given.item_concurrency, "item_concurrency", ITEM_CONCURRENCY_MAX)
+        if given.each is None and (item_concurrency > 1 or given.item_rate is not None):
+            raise UsageError(
+                "item_concurrency and item_rate apply only to a loop",
+                "pass each=, or use concurrency= for submitted runs",
+            )
+        retry = RetryPolicy(_count(given.max_attempts, "max_attempts"), *_backoff(given.backoff))
+        return replace(
+            common,
+            plan=Plan(given.every, given.cron, 0.0, given.catch_up, zone) if timed else None,
             each=given.each,
             resources=tuple(sorted({name, *shared} if timed else shared)),
             queues=bool(shared),
             version=version_of(given.version),
-            retry=RetryPolicy(_count(given.max_attempts, "max_attempts"), *_backoff(given.backoff)),
+            retry=retry,
+            item_concurrency=item_concurrency,
+            item_rate=None if given.item_rate is None else _rate(given.item_rate),
+            slow_down_s=min(retry.first, SLOW_DOWN_MAX_S),
+            abandoned=AbandonedCalls(max(ABANDONED_MAX, 2 * concurrency, 2 * item_concurrency)),
             retention=arguments.duration_ms(given.retention, "retention", 1000, YEARS_MS) / 1000,
             concurrency=1 if timed or shared else concurrency,
             accept_lost_writes=arguments.flag(given.accept_lost_writes, "accept_lost_writes"),
@@ -181,7 +249,15 @@ class Definition:
     def copy(self, coordinator: Coordinator | AsyncCoordinator | None = None) -> Definition:
         """The same job before it was started, perhaps on another coordinator."""
         storage = self.storage if coordinator is None else JobStorage(coordinator)
-        return replace(self, storage=storage, stopping=threading.Event(), started_at=None, cursor_ms=None)
+        return replace(
+            self,
+            storage=storage,
+            stopping=threading.Event(),
+            abandoned=AbandonedCalls(self.abandoned.limit),
+            warned_steps=set(),
+            started_at=None,
+            cursor_ms=None,
+        )
 
     @property
     def registration(self) -> Registration:
@@ -238,6 +314,16 @@ def _count(value: object, name: str, most: int | None = None) -> int:
     if most is not None and value > most:
         raise UsageError(f"{name} must be at most {most}, got {value}", "pass a smaller number")
     return value
+
+
+def _rate(value: object) -> float:
+    lowest, highest = ITEM_RATES
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not lowest <= value <= highest:
+        raise UsageError(
+            f"item_rate must be a number of items per second from {lowest} to {highest}, got {value!r}",
+            "for example, item_rate=25",
+        )
+    return float(value)
 
 
 def _backoff(value: object) -> tuple[float, float]:

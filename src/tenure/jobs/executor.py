@@ -7,16 +7,16 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
-from tenure.electors import context
+from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
-from tenure.jobs.calls import call_for_each, call_function, call_schedule
-from tenure.jobs.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.attempt.calls import job_function
+from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.attempt.loops import Loop
+from tenure.jobs.attempt.supervisor import AttemptSupervisor, supervising
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import Cursor, Owner, RunRecord
-from tenure.jobs.steps import apply_resolutions
 from tenure.jobs.storage import JobStorage, is_queued, run_lease_name, slot
 from tenure.jobs.times import run_id
 
@@ -27,6 +27,10 @@ LEASE_WAIT_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
 # From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
 BACK_OFF_AFTER_DEATHS: Final = 3
+BLOCKED: Final = (
+    "this process stood still for longer than lease_time, as when C code holds the GIL: raise lease_time, or make that "
+    "call in a subprocess"
+)
 COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
 
 
@@ -89,7 +93,8 @@ async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced:
     due, owner = states.ready_at(run), run.owner
     if due is None:
         return Disposition("taken")
-    if due > job.storage.now() or run.version > job.version or _is_paused(job, run):
+    now = job.storage.earliest() if run.state == "scheduled" else job.storage.now()
+    if due > now or run.version > job.version or _is_paused(job, run):
         return Disposition("not_now")
     if owner is not None and owner.name != worker.lease.name:
         alive = worker.is_alive(owner)
@@ -131,7 +136,7 @@ async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Se
     """Claim a run that ``why_not`` has passed, and take it as far as it goes."""
     storage, name = job.storage, run_lease_name(job.name, run.id)
     await storage.refresh_controls(worker.controls_age_s)
-    if job.stopping.is_set() or _is_paused(job, run):
+    if job.stopping.is_set() or job.abandoned.is_full or _is_paused(job, run):
         return Disposition("not_now")
     # The previous owner may have fenced a transaction with the run's own lease: see ``Claim.fencing_lease``.
     has_run_lease = worker.lease.name == name
@@ -149,13 +154,13 @@ async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Se
         claim = Claim(job, worker, run, resources, run_lease)
         worker.began(claim)
         try:
-            return await _claim_and_execute(claim, resources)
+            return await _claim_and_execute(claim)
         finally:
             claim.close()
             worker.ended(claim)
 
 
-async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Disposition:
+async def _claim_and_execute(claim: Claim) -> Disposition:
     job, run, storage = claim.job, claim.run, claim.storage
     took_over = run.state == "running"
     backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
@@ -168,10 +173,15 @@ async def _claim_and_execute(claim: Claim, resources: Sequence[AnyLease]) -> Dis
     try:
         # The store may have lost writes between the read and the claim.
         states.mark_suspect(run, await storage.losses())
-        ended = await _execute(claim, resources, lost_attempt, took_over)
-        await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
+        async with supervising(claim, loop=_is_loop(job, run)) as supervisor:
+            ended = await _execute(supervisor, lost_attempt, took_over)
+            work = run.current
+            await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
+            if ended is not None:
+                await supervisor.notify_failure(work, ended)
     except ClaimLost as lost:
-        log.warning("job.interrupted name=%s id=%s token=%d reason=%s", job.name, run.id, claim.token, lost)
+        hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason == LossReason.PAUSED else ""
+        log.warning("job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint)
         if run.single_attempt and run.state == "done":
             await _report_late_success(claim)
         return Disposition("attempted")
@@ -193,29 +203,15 @@ async def _report_late_success(claim: Claim) -> None:
         await storage.record_history(own.job)
 
 
-async def _execute(
-    claim: Claim, resources: Sequence[AnyLease], lost_attempt: bool, took_over: bool
-) -> EndAttempt | None:
+async def _execute(supervisor: AttemptSupervisor, lost_attempt: bool, took_over: bool) -> EndAttempt | None:
     """``lost_attempt``: the previous attempt counts as failed, and the function is not called for it again now."""
-    job, run, storage = claim.job, claim.run, claim.storage
+    job, run = supervisor.claim.job, supervisor.claim.run
     if (refusal := _refusal(job, run)) is not None:
-        return claim.rejection(refusal)
-    failed = None
-    if not await apply_resolutions(claim) and lost_attempt:
-        error = run.error or states.WORKER_LOST
-        failed = EndAttempt(states.attempt_lost(run, error, storage.now(), job.retry, storage.random()))
-    # The innermost lease is the claim, except for a schedule, whose function works under the lease of its name.
-    leases = [claim.lease, *resources] if run.single_attempt else [*resources, claim.lease]
-    for lease in leases:
-        context.push(lease)
-    try:
-        if _is_loop(job, run):
-            with job.around_loop():
-                return await call_for_each(claim, failed, took_over)
-        return failed or await (call_schedule if run.single_attempt else call_function)(claim)
-    finally:
-        for lease in leases:
-            context.remove(lease)
+        return EndAttempt(states.rejected(run, refusal))
+    lost = (run.error or states.WORKER_LOST) if lost_attempt else None
+    if _is_loop(job, run):
+        return await Loop(supervisor, lost, took_over).run()
+    return await supervisor.call(run.current, job_function(lost=lost))
 
 
 def _is_loop(job: Definition, run: RunRecord) -> bool:

@@ -127,7 +127,8 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
     able = newest if newest >= job.control.below else 0
-    if runs := [run for run in _unpaused(job) if run.version > able]:
+    due = [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
+    if runs := [run for run in due if run.version > able]:
         needed = max(runs[0].version, job.control.below)
         reason = (
             f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
@@ -215,11 +216,23 @@ def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     longest = longest_run_s(job)
     limit = LONG_WITHOUT_HISTORY_S if longest is None else max(LONG_LEAST_S, LONG_FACTOR * longest)
-    if runs := sorted(
-        (run for run in job.open if run.owner is not None and now - run.updated > limit), key=lambda run: run.updated
-    ):
-        message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - runs[0].updated:.0f} s."
-        yield Diagnosis("too_long", runs[0].updated, message, len(runs), runs[0])
+    for worker in job.saturated:
+        message = (
+            f"{worker.node_id} takes no more runs, because {worker.saturated[job.name]} calls that timed out or were "
+            "cancelled are still hanging. Restart it, and give the calls in the job's function their own timeouts."
+        )
+        yield Diagnosis("too_long", now, message, len(job.saturated))
+    stalled = [run for run in job.open if run.owner is not None and now - _progress_at(run) > limit]
+    if runs := sorted(stalled, key=_progress_at):
+        since = _progress_at(runs[0])
+        message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - since:.0f} s."
+        yield Diagnosis("too_long", since, message, len(runs), runs[0])
+
+
+def _progress_at(run: RunRecord) -> float:
+    """Of concurrent items, the one that has been stuck for the longest time counts."""
+    items = [max(work.progress_at, run.attempt_began or 0.0) for work in run.work if work.progress_at is not None]
+    return min([run.updated, *items])
 
 
 def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:

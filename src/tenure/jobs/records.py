@@ -12,13 +12,15 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from tenure.jobs.codec import NOT_STORED, Part, Stored
+from tenure.jobs.values import Item
 
-Item = int | str
-State = Literal["ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]
+State = Literal["scheduled", "ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]
 Kind = Literal["job", "schedule", "celery", "apscheduler"]
 SkipReason = Literal["paused", "missed", "lost_writes"]
 
 RESULT_MAX_BYTES: Final = 4096
+# A ``key_ttl`` of ``math.inf`` is stored as this, because JSON has no infinity.
+FOR_EVER_S: Final = 316_224_000_000
 ERROR_MAX_CHARACTERS: Final = 300
 TRACEBACK_MAX_CHARACTERS: Final = 3000
 HISTORY_LENGTH: Final = 20
@@ -86,6 +88,7 @@ class Step(Part):
         key_ttl: the shortest lifetime of the key that any of these calls assumed.
         noticed: when a later attempt first looked the newest of them up.
         result_missing: the step is done, but its result could not be stored.
+        first_sent: when its first call was made, if its result is missing and a call with the same key may get it again.
         checked_until: the step has already accounted for possible losses of writes up to this time.
     """
 
@@ -98,9 +101,12 @@ class Step(Part):
     done: bool = False
     result: Any = None
     result_missing: bool = False
+    first_sent: float | None = None
     checked_until: float = 0.0
 
     def finish(self, resolution: Resolution) -> None:
+        if resolution.result_missing and resolution.by == "worker" and 0 < self.key_ttl < FOR_EVER_S:
+            self.first_sent = self.intents[0].sent
         self.done, self.intents, self.noticed = True, [], None
         self.result, self.result_missing = resolution.result, resolution.result_missing
 
@@ -112,12 +118,14 @@ class Work(Part):
     Attributes:
         attempts: how many attempts have begun since the last progress. ``max_attempts`` limits this number.
         attempt: how many have begun in all.
+        progress_at: when an item last made progress, if other items run beside it.
     """
 
     item: Item | None = None
     steps: dict[str, Step] = field(default_factory=dict)
     attempts: int = 0
     attempt: int = 0
+    progress_at: float | None = None
     # It takes part in comparisons, because work that equals the default is not stored.
     unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
 
@@ -150,9 +158,10 @@ class RunRecord(Stored):
         bypassed_pause: the start of the pause that such a run ignores.
         parent: the id of the loop that this item was split off from.
         unverified: a worker created it from a schedule or a loop, and nobody has checked yet that this worker was still entitled to.
-        wake_at: when a waiting run continues, or a run in doubt repeats its lookup.
-        work: what is in progress. It has one element while the run is open.
-        after: the last item that the loop has passed.
+        wake_at: when a scheduled or waiting run is due, or a run in doubt repeats its lookup.
+        work: what is in progress, and never empty. A loop has an element for each of its items in progress, in ascending order.
+            A cancelled run keeps the steps whose outcome is unknown.
+        after: the highest item that has ended. Lower ones may still be in ``work``.
         split: an item that the loop has given up, and whose own record may not exist yet.
         misses: how many items in a row were split off.
         items, items_split: how many items the loop has passed, and how many of them it has split off.
@@ -425,12 +434,14 @@ class WorkerRecord(Stored):
     """Which jobs a worker serves, with their versions. It counts only while the worker's lease lasts.
 
     ``fingerprints`` has a hash of each job's registration. It keeps the jobs that have closed, so others can tell what has left.
+    ``saturated`` has the jobs that it no longer serves because too many of their calls hang, with the number of those.
     """
 
     lease: Owner
     node_id: str
     jobs: dict[str, int] = field(default_factory=dict)
     fingerprints: dict[str, int] = field(default_factory=dict)
+    saturated: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass

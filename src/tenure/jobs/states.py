@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
-from tenure.jobs.records import Failure, Item, Owner, RunRecord, State, Summary, Work, error_text
+from tenure.jobs.records import Failure, Owner, RunRecord, State, Summary, Work, error_text
+from tenure.jobs.values import Item, item_text
 
 Event = Literal[
     "claimed",
@@ -30,9 +31,9 @@ Event = Literal[
 ]
 
 _CLAIMED: Final[tuple[State, ...]] = ("running", "in_doubt")
-_OPEN: Final[tuple[State, ...]] = ("ready", "running", "waiting", "in_doubt", "failed")
+_OPEN: Final[tuple[State, ...]] = ("scheduled", "ready", "running", "waiting", "in_doubt", "failed")
 SOURCES: Final[dict[Event, tuple[State, ...]]] = {
-    "claimed": ("ready", "running", "waiting", "in_doubt"),
+    "claimed": ("scheduled", "ready", "running", "waiting", "in_doubt"),
     "completed": _CLAIMED,
     "completed_late": ("failed",),
     "attempt_failed": _CLAIMED,
@@ -53,7 +54,10 @@ KEY_TRUSTED: Final = 0.9
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
-WORKER_LOST: Final = "its worker died or lost its lease"
+WORKER_LOST: Final = (
+    "its worker died or lost its lease. If the process is still alive, a call may have blocked it for longer than "
+    "lease_time, as C code that holds the GIL does: raise lease_time, or make that call in a subprocess"
+)
 
 
 class RetryPolicy(NamedTuple):
@@ -73,7 +77,7 @@ class Transition:
     """What an event does to a run.
 
     Attributes:
-        attempts: the new count of attempts since the last progress.
+        attempts: the new count of attempts since the last progress. None: it stays.
         owner, node_id: who holds the run afterwards.
         failure: add ``error`` to the run's failed attempts.
         version: hand the run to this version of the job.
@@ -81,7 +85,7 @@ class Transition:
 
     event: Event
     state: State
-    attempts: int
+    attempts: int | None
     error: str | None = None
     wake_at: float | None = None
     owner: Owner | None = None
@@ -109,6 +113,25 @@ def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
     return abs(now - sent) < key_ttl * KEY_TRUSTED
 
 
+def position(run: RunRecord) -> Item | None:
+    """The highest item that a loop has begun."""
+    items: list[Any] = [each for each in (run.after, run.work[-1].item) if each is not None]
+    return max(items, default=None)
+
+
+def item_id(run: RunRecord, item: Item) -> str:
+    """The id of the run that this item gets if it is split off."""
+    return f"{run.id}:{item_text(item)}"
+
+
+# What a submitter does.
+
+
+def delay(run: RunRecord, until: float) -> None:
+    """Let a new run begin no earlier than this."""
+    run.state, run.wake_at = "scheduled", until
+
+
 # What a worker does.
 
 
@@ -133,13 +156,19 @@ def completed_late() -> Transition:
 
 
 def attempt_failed(
-    run: RunRecord, error: str, now: float, retry: RetryPolicy, random: float, traceback: str | None = None
+    run: RunRecord,
+    error: str,
+    now: float,
+    retry: RetryPolicy,
+    random: float,
+    traceback: str | None = None,
+    retry_after: float | None = None,
 ) -> Transition:
     """Retry after a backoff, or give up when no attempts are left. A call that can still be repeated is no reason for doubt."""
     attempts, wake_at = run.current.attempts, None
     state: State = "failed"
     if not is_exhausted(run, retry):
-        state, wake_at = "waiting", now + retry.delay(attempts, random)
+        state, wake_at = "waiting", now + max(retry.delay(attempts, random), retry_after or 0.0)
     elif (found := run.current.open_step()) and not key_is_valid(found[1].intents[0].sent, found[1].key_ttl, now):
         state = "in_doubt"
     return Transition("attempt_failed", state, attempts, error, wake_at, failure=True, traceback=traceback)
@@ -150,9 +179,14 @@ def attempt_lost(run: RunRecord, error: str, now: float, retry: RetryPolicy, ran
     return replace(attempt_failed(run, error, now, retry, random), failure=False)
 
 
-def rejected(run: RunRecord, error: str) -> Transition:
-    """Another attempt cannot help, because the job's code or its configuration has to change first."""
-    return Transition("rejected", "failed", run.current.attempts, error, failure=True)
+def throttled(failed: Transition, until: float) -> Transition:
+    """A service has asked one item to wait, so its whole loop does. The items keep their counts of attempts."""
+    return Transition("attempt_failed", "waiting", None, failed.error, until, failure=True, traceback=failed.traceback)
+
+
+def rejected(run: RunRecord, error: str, traceback: str | None = None) -> Transition:
+    """Another attempt cannot help, because the job's code, its configuration or its data has to change first."""
+    return Transition("rejected", "failed", run.current.attempts, error, failure=True, traceback=traceback)
 
 
 def doubted(run: RunRecord, error: str, lookup_at: float | None = None) -> Transition:
@@ -207,21 +241,24 @@ def cancelled() -> Transition:
 
 def apply(run: RunRecord, transition: Transition, now: float) -> None:
     """Change the run in memory. Raises ValueError if the event cannot happen in its state."""
-    event, work = transition.event, run.current
+    # The work is replaced, because a call in progress may still refer to it.
+    event, work = transition.event, replace(run.current)
     if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
         raise ValueError(f"a run that is {run.state} cannot be {event}")
+    run.work = [work, *run.work[1:]]
+    attempts = work.attempts if transition.attempts is None else transition.attempts
     error = transition.error and error_text(transition.error)
     if transition.failure and error:
         _note_failure(run, Failure(round(now, 3), error, run.node_id))
         run.traceback = transition.traceback
     if event == "claimed":
-        work.attempt += transition.attempts - work.attempts
+        work.attempt += attempts - work.attempts
         run.began, run.attempt_began = run.began or now, now
         run.node_id = transition.node_id or run.node_id
     elif event == "retried":
         _forgive(run)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
-    work.attempts, run.version = transition.attempts, transition.version or run.version
+    run.current.attempts, run.version = attempts, transition.version or run.version
     if run.split is not None and event == "retried":
         run.split.version = run.version
     if run.state in ("done", "cancelled") or (run.state == "failed" and run.single_attempt):
@@ -240,17 +277,16 @@ def _forgive(run: RunRecord) -> None:
     run.failing_since, run.copied = None, run.copied and run.state != "failed"
     if run.after is None and run.current.item is None and not run.current.steps:
         run.loop = None
-    for step in run.current.steps.values():
-        step.result_missing = False
+    run.work = [replace(work, attempts=0) for work in run.work]
 
 
 def _finish(run: RunRecord, now: float) -> None:
     """Keep only what prevents the id from running again, and what people want to see."""
     run.steps_done = [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT]
-    run.ended, run.args, run.work, run.split = now, [], [Work()], None
+    works = [*run.work, *(run.split.work if run.split else ())]
+    unknown = [Work(work.item, dict([found])) for work in works if (found := work.open_step())]
+    run.ended, run.args, run.work, run.split = now, [], unknown or [Work()], None
     run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
-    if run.state != "failed":
-        run.traceback = None
 
 
 def summary(run: RunRecord) -> Summary:
@@ -270,7 +306,7 @@ def summary(run: RunRecord) -> Summary:
         run.items,
         run.error,
         run.items_split,
-        traceback=run.traceback,
+        traceback=run.traceback if run.state == "failed" else None,
     )
 
 
@@ -291,16 +327,37 @@ def call_begins(run: RunRecord) -> None:
     run.state = "running"
 
 
-def item_begins(run: RunRecord, item: Item) -> None:
-    run.work = [Work(item, attempts=1, attempt=1)]
+def progressed(run: RunRecord, before: Work, work: Work, private: RunRecord) -> bool:
+    """Take over what a call has done on its private copy of the run. Returns False if ``before`` is not part of the run."""
+    if not any(each is before for each in run.work):
+        return False
+    run.work = [work if each is before else each for each in run.work]
+    if private.state == "running":
+        run.state = "running"
+    if private.failing_since is None:
+        run.failing_since = None
+    return True
 
 
-def item_ends(run: RunRecord, unfinished: Transition | None, now: float) -> None:
+def item_begins(run: RunRecord, item: Item, progress_at: float | None) -> Work:
+    work = Work(item, attempts=1, attempt=1, progress_at=progress_at)
+    run.work = [*(each for each in run.work if each.item is not None), work]
+    return work
+
+
+def item_resumes(run: RunRecord, before: Work) -> Work:
+    """Count an attempt for an item that an earlier attempt has left in progress. ``claimed`` counts only the first of them."""
+    work = replace(before, attempts=before.attempts + 1, attempt=before.attempt + 1)
+    run.work = [work if each is before else each for each in run.work]
+    return work
+
+
+def item_ends(run: RunRecord, work: Work, unfinished: Transition | None, now: float) -> None:
     """Move the loop's cursor. An item that did not finish is split off into its own run, with the same idempotency keys."""
-    item = run.current.item
+    item: Any = work.item
     if unfinished is not None:
-        run.split = RunRecord(
-            f"{run.id}:{item}",
+        split = RunRecord(
+            item_id(run, item),
             run.instance,
             now,
             run.version,
@@ -309,7 +366,7 @@ def item_ends(run: RunRecord, unfinished: Transition | None, now: float) -> None
             bypassed_pause=run.bypassed_pause,
             parent=run.id,
             unverified=True,
-            work=run.work,
+            work=[replace(work, progress_at=None)],
             began=now,
             node_id=run.node_id,
             token=run.token,
@@ -317,10 +374,14 @@ def item_ends(run: RunRecord, unfinished: Transition | None, now: float) -> None
             checked_until=run.checked_until,
             job=run.job,
         )
-        apply(run.split, unfinished, now)
-    run.after, run.work, run.state, run.error, run.failing_since = item, [Work(attempts=1)], "running", None, None
+        apply(split, unfinished, now)
+        run.split = split
+    run.work = [each for each in run.work if each.item != item] or [Work(attempts=1)]
+    run.after = item if run.after is None else max(run.after, item)
+    run.state, run.error, run.failing_since = "running", None, None
     run.items, run.items_split = run.items + 1, run.items_split + (unfinished is not None)
-    run.misses = 0 if unfinished is None else run.misses + 1
+    if unfinished is None or unfinished.event != "handed_back":
+        run.misses = 0 if unfinished is None else run.misses + 1
 
 
 # Possible losses of writes.
@@ -333,9 +394,15 @@ def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
         was_due = run.due_ms is not None and run.parent is None and run.due_ms / 1000 <= loss.until
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue
+        if run.state == "scheduled" and loss.until < (run.wake_at or 0.0):
+            # It cannot have begun yet, but in a copy it must still not run.
+            run.checked_until, run.copied = loss.until, run.copied or loss.copy
+            continue
         # Nothing about the run can have been lost before its last surviving write, or before it was due.
         last_write = run.updated if run.revision < loss.first_version else run.created
         earliest = last_write if existed else (run.due_ms or 0) / 1000
+        if run.state == "scheduled":
+            earliest = max(earliest, run.wake_at or 0.0)
         if run.suspect_since is None:
             run.suspect_since = min(max(loss.since, earliest), loss.until)
         run.checked_until, run.copied = loss.until, run.copied or loss.copy
@@ -344,5 +411,5 @@ def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
 def clear_suspect(run: RunRecord) -> None:
     """An operator has checked that the lost writes hide no call of this run."""
     run.suspect_since, run.copied = None, False
-    for step in run.current.steps.values():
+    for step in (step for work in run.work for step in work.steps.values()):
         step.intents = [intent for intent in step.intents if intent.node_id]

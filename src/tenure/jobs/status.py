@@ -19,7 +19,6 @@ from tenure.jobs.records import (
     Duplicate,
     Entry,
     Intent,
-    Item,
     JobHistory,
     Kind,
     Owner,
@@ -31,6 +30,7 @@ from tenure.jobs.records import (
 )
 from tenure.jobs.storage import JobStorage, Problems, is_worker_lease, name_slot, slot
 from tenure.jobs.times import at
+from tenure.jobs.values import Item
 
 # An entry has a copy of its run. Of each job and state, the records of so many of the oldest runs are read as well.
 RECORDS_READ: Final = 50
@@ -64,12 +64,14 @@ class RunState:
     Attributes:
         version: only workers with this version of the job, or a higher one, work on the run.
         attempts: how many attempts have begun since its last progress.
-        after: the last item that its loop has recorded as passed.
+        after: the highest item that its loop has recorded as passed.
         error: why its last attempt ended.
-        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``. A failed run has one too if the
+        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``. A failed or cancelled run has one too if the
             outcome of its last call is unknown.
         created: when it was submitted. None once it has finished.
         suspect_since: the store may have lost writes about this run from this time on.
+        due: when a scheduled or waiting run continues.
+        traceback: of its last failed attempt, with files, lines and functions. It stays when a later attempt succeeds.
     """
 
     job: str
@@ -82,6 +84,8 @@ class RunState:
     doubt: Doubt | None
     created: datetime | None = None
     suspect_since: datetime | None = None
+    due: datetime | None = None
+    traceback: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +163,7 @@ class JobStatus:
 
     Attributes:
         open: oldest first. A run whose worker has died is shown as ready.
+        saturated: the live workers that no longer serve it, because too many of its calls hang.
         resources_taken_at: when the running runs of other jobs began that share a resource with this one.
         unreadable: why some of its records are missing here.
     """
@@ -169,6 +174,7 @@ class JobStatus:
     history: JobHistory = field(default_factory=JobHistory)
     open: list[RunRecord] = field(default_factory=list)
     workers: list[WorkerRecord] = field(default_factory=list)
+    saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
     resources_taken_at: list[float] = field(default_factory=list)
     unreadable: str | None = None
@@ -210,12 +216,14 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     opened = await read_open_runs(storage, "" if name is None else name_slot(name), problems)
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()
+    workers = [worker for lease, worker in sorted(records.items()) if lease in live]
     for key in {*opened, *(key for key, _ in problems)} - jobs.keys():
         jobs[key] = JobStatus(Registration(key, "job"))
     for key, job in jobs.items():
         job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
         job.history, job.open = histories.get(key, job.history), opened.get(key, [])
-        job.workers = [worker for lease, worker in sorted(records.items()) if lease in live and key in worker.jobs]
+        job.workers = [worker for worker in workers if key in worker.jobs]
+        job.saturated = [worker for worker in workers if key in worker.saturated]
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
@@ -325,16 +333,32 @@ def run_state(run: RunRecord) -> RunState:
         run.current.attempts,
         run.after,
         run.error,
-        open_call(run) if run.state in ("in_doubt", "failed") else None,
+        open_call(run) if run.state in ("in_doubt", "failed", "cancelled") else None,
         None if run.finished else moment(run.created),
         None if run.finished or run.suspect_since is None else moment(run.suspect_since),
+        moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
+        run.traceback,
     )
 
 
 async def read_record(storage: JobStorage, job: str, id: str) -> RunRecord | None:
     """The record of one run. It is shown as ready if its worker has died."""
     run = await storage.peek(job, slot(id))
+    if run is not None and run.state == "cancelled":
+        await _apply_late_results(storage, run)
     return run and (await _as_workers_see(storage, [run]))[0]
+
+
+async def _apply_late_results(storage: JobStorage, run: RunRecord) -> None:
+    """A call that was in progress when its run was cancelled may have reported its outcome since."""
+    for work in run.work:
+        if (found := work.open_step()) is not None:
+            name, step = found
+            for intent in list(step.intents):
+                if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
+                    step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
+                    run.steps_done += [name] if resolution.done and name not in run.steps_done else []
+    run.work.sort(key=lambda work: work.open_step() is None)
 
 
 async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:

@@ -10,7 +10,7 @@ from tenure.core.errors import VersionConflictError
 from tenure.jobs import states
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Cursor, RunRecord, Swept
+from tenure.jobs.records import HISTORY_LENGTH, Cursor, Entry, RunRecord, Swept
 from tenure.jobs.storage import PENDING_S, SOON_S, JobStorage, slot
 
 SWEEPS_PER_RETENTION: Final = 24
@@ -19,6 +19,8 @@ SWEEP_MIN_S: Final = 1.0
 RETRY_S: Final = 15.0
 # On a backend with little room, a job keeps the details of so many finished runs. The older ones go to the archive.
 DETAILS_KEPT: Final = 1000
+# Beyond the newest runs, a job keeps so many that have had a failure, for its retention. Of equal failures it keeps one for each hour.
+FAILED_RUNS_KEPT: Final = 500
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
 # Above this share of the room, every job is swept early, because new runs will soon be refused.
 CROWDED_AT: Final = 0.5
@@ -141,9 +143,19 @@ async def _survey(job: Definition, storage: JobStorage, before: float) -> _Surve
             recent.append(run)
     scheduled.sort(key=lambda run: run.due_ms or 0)
     recent.sort(key=lambda run: run.ended or 0.0)
-    found.unwanted.extend((run, False) for run in scheduled[: -(HISTORY_LENGTH - 1)])
-    found.unwanted.extend((run, run.parent is None) for run in recent[:-DETAILS_KEPT])
+    found.unwanted.extend((run, False) for run in _without_failures(scheduled[: -(HISTORY_LENGTH - 1)], before))
+    found.unwanted.extend((run, run.parent is None) for run in _without_failures(recent[:-DETAILS_KEPT], before))
     return found
+
+
+def _without_failures(runs: list[RunRecord], before: float) -> list[RunRecord]:
+    """Leave out the runs that people need in order to see a failure. ``runs`` is sorted, oldest first."""
+    first: dict[tuple[str, float], str] = {}
+    for run in runs:
+        if run.failures and (run.ended or 0.0) >= before:
+            first.setdefault((run.traceback or run.failures[-1].error, run.failures[-1].at // 3600), run.id)
+    kept = set(list(first.values())[-FAILED_RUNS_KEPT:])
+    return [run for run in runs if run.id not in kept]
 
 
 async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str, str]) -> None:
@@ -164,18 +176,16 @@ async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str,
 async def promote(storage: JobStorage) -> None:
     """Move the entries of runs that will be due soon to the queue. Any worker does this for all jobs."""
     horizon = storage.now() + SOON_S - 1.0
-    async for entries, _ in storage.later():
-        for entry in entries:
-            if (entry.run.wake_at or 0.0) > horizon:
-                continue
-            try:
-                run = await storage.load(entry.run.job, slot(entry.run.id))
-            except Unreadable:
-                continue
+
+    async def move(entry: Entry) -> None:
+        with contextlib.suppress(Unreadable, VersionConflictError):
+            run = await storage.load(entry.run.job, slot(entry.run.id))
             if run is None or run.entry != entry.key:
                 await storage.drop_entry(entry.key, run)
             else:
-                with contextlib.suppress(VersionConflictError):
-                    await storage.apply(run, states.requeued(run))
+                await storage.apply(run, states.requeued(run))
+
+    async for entries, _ in storage.later():
+        await storage.for_each([each for each in entries if (each.run.wake_at or 0.0) <= horizon], move)
         if entries and storage.is_beyond(entries[-1].key, horizon):
             return

@@ -16,7 +16,7 @@ from tenure.core.backend import Loss
 from tenure.core.errors import VersionConflictError
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
-from tenure.jobs.claim import Worker
+from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, why_not

@@ -16,6 +16,7 @@ from tenure.jobs.client import Client
 from tenure.jobs.decorators import AsyncJob, Job, definition_of
 from tenure.jobs.definition import seconds
 from tenure.jobs.status import RunState
+from tenure.jobs.values import RunId
 from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing._fake_coordinator import FakeCoordinator
 
@@ -94,6 +95,8 @@ class JobDriver:
                 None if isinstance(job, Job) else stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             )
             self._job = original.copy(self.coordinator if self._loop is None else self.coordinator.aio)
+            # Items run one at a time and without waiting, so that a test is quick and repeatable.
+            self._job.item_concurrency, self._job.item_rate, self._job.slow_down_s = 1, None, 0.0
             if crash is not None:
                 self._job.probe = crash._reach
             self._client, self._worker = Client(self._job), InlineWorker(self._job)
@@ -101,7 +104,7 @@ class JobDriver:
             self._do(self._worker.start())
             self._stack = stack.pop_all()
 
-    def run(self, id: str, *args: object) -> RunState:
+    def run(self, id: RunId, *args: object) -> RunState:
         """Submit a run, work until nothing is ready, and return the run's state."""
         self._do(self._client.submit(id, args))
         self.advance(0)

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from tenure.jobs import health
-from tenure.jobs.records import HISTORY_LENGTH, Failure, Item, RunRecord, Summary
+from tenure.jobs.records import HISTORY_LENGTH, Failure, RunRecord, Summary
 from tenure.jobs.status import JobStatus
+from tenure.jobs.values import item_text
 
 # The order in which open runs are listed.
 OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready")
@@ -43,7 +44,7 @@ class RunView:
     wake_at: float | None = None
     version: int | None = None
     attempts: int | None = None
-    item: Item | None = None
+    item: str | None = None
     items: int | None = None
     parent: str | None = None
     suspect_since: float | None = None
@@ -78,7 +79,7 @@ def from_record(run: RunRecord, now: float) -> RunView:
         wake_at=run.wake_at,
         version=run.version,
         attempts=run.current.attempts,
-        item=run.current.item,
+        item=None if run.current.item is None else item_text(run.current.item),
         items=run.items if run.loop and run.parent is None else None,
         parent=run.parent,
         suspect_since=None if run.finished else run.suspect_since,

@@ -11,9 +11,9 @@ import pytest
 
 from tenure.core.backend import Loss
 from tenure.jobs import health, states, ticker
-from tenure.jobs.claim import Claim
-from tenure.jobs.records import RunRecord
-from tenure.jobs.steps import _Call
+from tenure.jobs.attempt.claim import Claim
+from tenure.jobs.attempt.loops import Loop
+from tenure.jobs.attempt.steps import _Call
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.jobs.worker.roster import Roster
@@ -28,7 +28,7 @@ QUICK_WORLDS = [
 ]
 SEEDS_PER_BREAK = 100
 
-_decide, _item_ends = ticker.decide, states.item_ends
+_decide = ticker.decide
 
 
 def _assert_no_violation(backend: str, fault: str, seed: int) -> World:
@@ -69,8 +69,8 @@ async def _no_losses(*_: object) -> list[Loss]:
     return []
 
 
-def _drop_unfinished_item(run: RunRecord, unfinished: object, now: float) -> None:
-    _item_ends(run, None, now)
+async def _drop_unfinished_item(loop: Loop) -> None:
+    loop._run.split = None
 
 
 def _skip_silently(*args: Any) -> ticker.Decision:
@@ -113,7 +113,11 @@ BREAKS_OF_SAFETY = {
         JobStorage, "losses", _no_losses, ("store", "lost writes", ["tick-all"], []), "has started", 3
     ),
     "a loop drops an item that fails": Break(
-        states, "item_ends", _drop_unfinished_item, ("local", "common", ["billing"], ["service errors"]), "not happened"
+        Loop,
+        "_create_split_run",
+        _drop_unfinished_item,
+        ("local", "common", ["billing"], ["service errors"]),
+        "not happened",
     ),
 }
 BREAKS_OF_LIVENESS = {

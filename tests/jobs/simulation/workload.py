@@ -9,8 +9,8 @@ from datetime import datetime
 from typing import Any
 
 import tenure
+from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
-from tenure.jobs.steps import AsyncRun
 from tenure.jobs.times import ms_of, run_id
 from tests.jobs.simulation.processes import Timeline
 from tests.jobs.simulation.service import Call, Effect, Service

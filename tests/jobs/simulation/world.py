@@ -48,8 +48,8 @@ SHRUNK = {
     "sweep.PENDING_S": 20.0,
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
-    "calls.PAUSE_AFTER_MISSES": (2, 4),
-    "calls.YIELD_AFTER_S": 2.0,
+    "attempt.loops.PAUSE_AFTER_MISSES": (2, 4),
+    "attempt.loops.YIELD_AFTER_S": 2.0,
 }
 SHRUNK_FOR_DELAYS = {"storage.job_storage.SOON_S": 4.0, "sweep.SOON_S": 4.0, "worker.dispatcher.PROMOTE_S": 2.5}
 

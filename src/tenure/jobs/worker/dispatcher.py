@@ -23,7 +23,7 @@ from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.core.runtime.env import Timer
 from tenure.electors.context import AnyLease
 from tenure.jobs import states, sweep
-from tenure.jobs.claim import Claim, owner_of
+from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.records import Entry, Owner, WorkerRecord
 from tenure.jobs.storage import NOTIFY, JobStorage, Message
 from tenure.jobs.ticker import register
@@ -72,6 +72,8 @@ def serve(served: Served) -> None:
 
 class _Session:
     """The ``Worker`` for one lease of the dispatcher."""
+
+    in_callers_thread = False
 
     def __init__(self, dispatcher: JobDispatcher, lease: AnyLease) -> None:
         self._dispatcher, self._post = dispatcher, dispatcher.backend.loop.post
@@ -125,6 +127,7 @@ class JobDispatcher:
 
     def add(self, served: Served) -> None:
         served.attach(self)
+        served.job.abandoned.changed = lambda: self.backend.loop.post(self._soon, "queue")
         self._served.append(served)
         self._soon("queue")
 
@@ -440,13 +443,16 @@ class JobDispatcher:
 
     async def _advertise(self, session: _Session) -> None:
         jobs: dict[str, int] = {}
+        saturated: dict[str, int] = {}
         for served in self._served:
             # A job that is closing stays until its last attempt has ended, so the others hear of it after its last write.
-            if served.registered is not None:
-                jobs[served.job.name] = max(served.job.version, jobs.get(served.job.name, 0))
-        if jobs != session.record.jobs or not session.record.revision:
-            own = {served.job.name: served.fingerprint for served in self._served}
-            record = replace(session.record, jobs=jobs, fingerprints={**session.record.fingerprints, **own})
+            if (job := served.job).abandoned.is_full:
+                saturated[job.name] = job.abandoned.limit
+            elif served.registered is not None:
+                jobs[job.name] = max(job.version, jobs.get(job.name, 0))
+        if (jobs, saturated) != (session.record.jobs, session.record.saturated) or not session.record.revision:
+            fingerprints = session.record.fingerprints | {each.job.name: each.fingerprint for each in self._served}
+            record = replace(session.record, jobs=jobs, fingerprints=fingerprints, saturated=saturated)
             await self.storage.advertise(record)
             session.record = record
 

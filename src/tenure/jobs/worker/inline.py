@@ -6,7 +6,7 @@ import math
 
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.jobs import states, sweep
-from tenure.jobs.claim import owner_of
+from tenure.jobs.attempt.claim import owner_of
 from tenure.jobs.client import Caller
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import work_on

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.env import Timer
-from tenure.jobs.claim import Worker
+from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, work_on
@@ -128,7 +128,7 @@ class Served:
     def wants_runs(self) -> bool:
         """Only a scheduled job can have a run that bypasses a pause."""
         held_back = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
-        return self.registered is not None and not self.stopping and not held_back
+        return self.registered is not None and not self.stopping and not held_back and not self.job.abandoned.is_full
 
     # Events.
 
@@ -168,7 +168,7 @@ class Served:
     def dispatch(self) -> None:
         self.stop_timer()
         host, worker = self.host, self.host.worker
-        if worker is None or self.registered is None or self.stopping:
+        if worker is None or self.registered is None or self.stopping or self.job.abandoned.is_full:
             return
         storage = host.storage
         if (pause_s := self._resume_at - storage.monotonic()) <= 0:

@@ -8,34 +8,32 @@ from __future__ import annotations
 import logging
 import math
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from datetime import datetime
 from json import dumps
-from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple
 
-from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import states
-from tenure.jobs.claim import Claim, ClaimLost, EndAttempt
-from tenure.jobs.codec import as_json, encode
-from tenure.jobs.definition import REMOVED, YEARS_MS, NeverRan, seconds
-from tenure.jobs.records import RESULT_MAX_BYTES, Duplicate, Intent, Resolution, RunRecord, Step
-from tenure.jobs.storage import slot
-from tenure.jobs.times import at, ms_of, run_id
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
+from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation
+from tenure.jobs.attempt.placeholder import MissingResult
+from tenure.jobs.codec import encode
+from tenure.jobs.definition import REMOVED, NeverRan, seconds
+from tenure.jobs.errors import NotDone
+from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, RunRecord, Step, describe
+from tenure.jobs.storage import JobStorage, slot
+from tenure.jobs.times import ms_of, run_id
+from tenure.jobs.values import item_key, pack, unpack
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-L = TypeVar("L", Lease, AsyncLease)
+
+RetryOn = type[Exception] | tuple[type[Exception], ...]
 
 STEPS_MAX: Final = 100
 STEP_NAME_MAX: Final = 100
 INTENTS_KEPT: Final = 3
-# Besides a step's result, the record needs room for its intents, an error, a traceback and the failed attempts.
-SPARE_BYTES: Final = 12_288
 # How long a worker retries reporting a step's outcome, in lease times.
 REPORT_LEASES: Final = 60
 LOOKUP_AGAIN_MIN_S: Final = 1.0
@@ -43,21 +41,18 @@ LOOKUP_AGAIN_MIN_S: Final = 1.0
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
 
-class NotDone(Exception):
-    """Raise this in a step's ``do`` if the call certainly had no effect, as after a refused connection. The run is retried."""
-
-
 def key_of(run: RunRecord, step: str, new_keys: int) -> str:
     """A step's idempotency key. It depends on no attempt, worker or version."""
-    return str(uuid.uuid5(_KEY_SPACE, dumps([run.job, run.parent or run.id, run.current.item, step, new_keys])))
+    parts = [run.job, run.parent or run.id, item_key(run.current.item), step, new_keys]
+    return str(uuid.uuid5(_KEY_SPACE, dumps(parts)))
 
 
-async def apply_resolutions(claim: Claim, default: Resolution | None = None) -> bool:
+async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
     """Apply the resolutions of the open step's calls in memory, and return whether there were any.
 
     ``default`` is recorded for the calls that have none.
     """
-    run, storage = claim.run, claim.storage
+    run, storage = invocation.run, invocation.storage
     if (found := run.current.open_step()) is None:
         return False
     name, step = found
@@ -83,6 +78,18 @@ async def apply_resolutions(claim: Claim, default: Resolution | None = None) -> 
     return settled
 
 
+class StepRequest(NamedTuple):
+    """The arguments of one ``run.step``, as the user has passed them."""
+
+    name: Any
+    do: Any
+    key_ttl: Any
+    lookup: Any
+    repeat_after: Any
+    retry_on: Any
+    unknown: dict[str, Any]
+
+
 class _Terms(NamedTuple):
     """The checked arguments of one ``run.step``."""
 
@@ -91,6 +98,7 @@ class _Terms(NamedTuple):
     key_ttl: float
     lookup: Callable[[str], Any] | None
     repeat_after: float | None
+    retry_on: tuple[type[Exception], ...]
 
 
 class Steps:
@@ -102,50 +110,46 @@ class Steps:
         unawaited: the steps of an asyncio job whose coroutines were created, but have not begun.
     """
 
-    def __init__(self, claim: Claim) -> None:
-        self.claim = claim
+    def __init__(self, invocation: Invocation) -> None:
+        self.invocation = invocation
         self.ended: EndAttempt | ClaimLost | None = None
         self.busy = False
         self.unawaited: list[str] = []
         self._reached: set[str] = set()
+        # The results that could not be stored, by the names of their steps.
+        self._unstored: dict[str, object] = {}
 
-    async def step(
-        self, name: str, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]
-    ) -> Any:
-        claim = self.claim
+    async def step(self, request: StepRequest) -> Any:
+        invocation, name = self.invocation, request.name
         if name in self.unawaited:
             self.unawaited.remove(name)
         if self.ended is None and self.busy:
-            self.ended = claim.rejection(f"step {name!r} began during another step: run steps one after the other")
+            self.ended = invocation.rejection(f"step {name!r} began during another step: run steps one after the other")
         if self.ended is not None:
             raise self.ended
         self.busy = True
         try:
-            terms = self._checked(name, do, key_ttl, lookup, repeat_after, unknown)
-            step = claim.run.current.steps.get(name)
+            terms = self._checked(request)
+            step = invocation.run.current.steps.get(name)
             if step is None or not step.done:
                 step = await self._finish(terms)
-            if step.result_missing:
-                raise claim.rejection(
-                    f"step {name!r} is done, but its result is not JSON of at most {RESULT_MAX_BYTES} bytes. After a retry it returns None"
-                )
-            # A copy, because the function may change it.
-            return as_json(step.result, "the result", RESULT_MAX_BYTES)
+            if not step.result_missing:
+                return unpack(step.result)
+            return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, terms)
         except (EndAttempt, ClaimLost) as ended:
             self.ended = self.ended or ended
             raise
         except BaseException as error:
-            self.ended = self.ended or claim.failure(error)
+            self.ended = self.ended or invocation.failure(error)
             if isinstance(error, Exception):
                 raise self.ended from error
             raise
         finally:
             self.busy = False
 
-    def _checked(
-        self, name: Any, do: Any, key_ttl: Any, lookup: Any, repeat_after: Any, unknown: dict[str, Any]
-    ) -> _Terms:
-        job, rejection = self.claim.job, self.claim.rejection
+    def _checked(self, request: StepRequest) -> _Terms:
+        name, do, key_ttl, lookup, repeat_after, retry_on, unknown = request
+        job, rejection = self.invocation.job, self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise rejection(f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters")
         for option in unknown:
@@ -157,27 +161,32 @@ class Steps:
             raise rejection(f"step {name!r} needs functions that take the key, such as lambda key: charge(key)")
         if repeat_after is not None and lookup is None:
             raise rejection(f"step {name!r} has repeat_after without lookup: to repeat blindly, pass key_ttl=math.inf")
+        kinds = tuple(retry_on) if isinstance(retry_on, (tuple, list)) else (retry_on,)
+        if not all(isinstance(each, type) and issubclass(each, Exception) for each in kinds):
+            raise rejection(f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,)")
         try:
-            ttl = YEARS_MS if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
+            ttl = FOR_EVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
             patience = None if repeat_after is None else seconds(repeat_after, "repeat_after")
         except UsageError as error:
             raise rejection(f"step {name!r}: {error}") from None
         if not ttl and not job.accept_lost_writes:
             self._require_durability(name)
-        return _Terms(name, do, ttl, lookup, patience)
+        return _Terms(name, do, ttl, lookup, patience, kinds)
 
     def _require_durability(self, name: str) -> None:
-        claim, storage = self.claim, self.claim.storage
+        invocation, storage = self.invocation, self.invocation.storage
         if not storage.may_lose_writes():
             return
         store = storage.backend.promises.store
         hint = "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
         why = f"step {name!r} could happen twice, because {store} may lose writes"
         if not storage.shared.was_durable:
-            raise claim.rejection(f"{why}: {hint}")
+            raise invocation.rejection(f"{why}: {hint}")
         # This may pass, as when a new standby has been attached but is not synchronous yet.
         why += " at the moment: see 'tenure doctor'. If that is permanent, set accept_lost_writes=True or pass key_ttl"
-        raise EndAttempt(states.attempt_failed(claim.run, why, storage.now(), claim.job.retry, storage.random()))
+        raise EndAttempt(
+            states.attempt_failed(invocation.run, why, storage.now(), invocation.job.retry, storage.random())
+        )
 
     async def _finish(self, terms: _Terms) -> Step:
         step = self._admit(terms.name)
@@ -190,26 +199,30 @@ class Steps:
 
     def _admit(self, name: str) -> Step:
         """Return the entry for a step that may have to call. Raises EndAttempt if it must not."""
-        claim, run, work = self.claim, self.claim.run, self.claim.run.current
+        invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.current
         if (found := work.open_step()) is not None and found[0] != name:
             raise unreached(run, found[0])
         if name in work.steps:
             return work.steps[name]
         for other, step in work.steps.items():
-            if step.done and step.version != claim.job.version and other not in self._reached:
-                raise claim.rejection(
+            if step.done and step.version != invocation.job.version and other not in self._reached:
+                raise invocation.rejection(
                     f"step {name!r} is new, and another version has done {other!r}: keep the old name of a step"
                 )
         if len(work.steps) >= STEPS_MAX or len(encode(run)) + RESULT_MAX_BYTES + SPARE_BYTES > RECORD_VALUE_MAX_BYTES:
-            raise claim.rejection(
+            raise invocation.rejection(
                 f"the run's record has no room for step {name!r}: use each=, or return less from the steps"
             )
-        return work.steps.setdefault(name, Step(key_of(run, name, 0), claim.job.version))
+        return work.steps.setdefault(name, Step(key_of(run, name, 0), invocation.job.version))
 
     def _suspect(self, step: Step, key_ttl: float) -> None:
         """After a possible loss of writes, assume that the step made a call whose intent was lost. The usual rules then apply."""
-        run = self.claim.run
-        if run.suspect_since is None or step.checked_until >= run.checked_until or self.claim.job.accept_lost_writes:
+        run = self.invocation.run
+        if (
+            run.suspect_since is None
+            or step.checked_until >= run.checked_until
+            or self.invocation.job.accept_lost_writes
+        ):
             return
         step.key_ttl = min(key_ttl, step.key_ttl) if step.intents else key_ttl
         sent = min([run.suspect_since, *(intent.sent for intent in step.intents)])
@@ -218,7 +231,12 @@ class Steps:
 
     async def _settle(self, step: Step, terms: _Terms) -> None:
         """Decide about calls with an unknown outcome. Returns if the step is done, or may call again."""
-        claim, run, now, first = self.claim, self.claim.run, self.claim.storage.now(), step.intents[0]
+        invocation, run, now, first = (
+            self.invocation,
+            self.invocation.run,
+            self.invocation.storage.now(),
+            step.intents[0],
+        )
         if states.key_is_valid(first.sent, min(terms.key_ttl, step.key_ttl), now):
             return
         why = f"step {terms.name!r} may or may not have happened"
@@ -228,71 +246,103 @@ class Steps:
         if terms.lookup is None:
             raise EndAttempt(states.doubted(run, why))
         noticed = step.noticed = now if step.noticed is None else step.noticed
-        if found := await claim.job.call(terms.lookup, step.key):
-            step.finish(_done(found, now))
+        if found := await invocation.job.call(terms.lookup, step.key):
+            step.finish(replace(self._done(terms.name, found), by="lookup"))
             states.step_done(run)
         elif terms.repeat_after is None or found is not None:
             # False or an empty list may mean "not found", or be the result.
             gave = "finds nothing" if found is None else f"returned {found!r}: return None for 'not found'"
-            retry = claim.job.retry
+            retry = invocation.job.retry
             again = now + max(LOOKUP_AGAIN_MIN_S, retry.first, min(now - noticed, retry.longest))
             raise EndAttempt(states.doubted(run, f"{why}, and its lookup {gave}", again))
         elif now < noticed + terms.repeat_after:
             raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + terms.repeat_after))
         else:
-            await apply_resolutions(claim, Resolution(False, "lookup", now))
+            await apply_resolutions(invocation, Resolution(False, "lookup", now))
         if step.done:
-            await claim.save()
+            await invocation.save()
 
     async def _perform(self, step: Step, terms: _Terms) -> None:
-        claim, storage = self.claim, self.claim.storage
-        claim.check()
-        await claim.is_paused()
-        intent = Intent(claim.token, claim.worker_lease.node_id, storage.now())
+        invocation, storage = self.invocation, self.invocation.storage
+        invocation.expire_if_overdue()
+        invocation.check()
+        await invocation.claim.is_paused()
+        intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
             # One entry stands for the oldest calls. No worker has its token, so no worker can settle it.
             step.intents[:2] = [replace(step.intents[1], sent=step.intents[0].sent, token=-abs(step.intents[1].token))]
         step.key_ttl = min(terms.key_ttl, step.key_ttl) if step.intents else terms.key_ttl
-        step.noticed, step.version = None, claim.job.version
+        step.noticed, step.version = None, invocation.job.version
         step.intents.append(intent)
-        states.call_begins(claim.run)
-        call = _Call(claim, terms.name, step, intent)
+        states.call_begins(invocation.run)
+        call = _Call(invocation, terms.name, step, intent)
         try:
-            await claim.save()
-            claim.job.probe("before", terms.name)
-            claim.check()
+            await invocation.save()
+            invocation.job.probe("before", terms.name)
+            invocation.check()
         except ClaimLost:
             await call.report(Resolution(False, "worker", storage.now()))
             raise
+        not_done: tuple[type[Exception], ...] = (NotDone, NeverRan, *terms.retry_on)
         try:
-            value = await claim.job.call(terms.do, step.key)
-        except (NotDone, NeverRan):
+            value = await invocation.job.call(terms.do, step.key)
+        except not_done as error:
             step.intents.pop()
+            invocation.refusal = error
             await call.record(Resolution(False, "worker", storage.now()))
             raise
         except (Exception, SystemExit):
             await call.record(None)
             raise
-        claim.job.probe("after", terms.name)
-        step.finish(resolution := _done(value, storage.now()))
-        states.step_done(claim.run)
+        invocation.job.probe("after", terms.name)
+        step.finish(resolution := self._done(terms.name, value))
+        states.step_done(invocation.run)
         await call.record(resolution)
+
+    def _done(self, name: str, value: object) -> Resolution:
+        job, now = self.invocation.job, self.invocation.storage.now()
+        try:
+            return Resolution(True, "worker", now, pack(value, "the result", RESULT_MAX_BYTES))
+        except UsageError as error:
+            self._unstored[name] = value
+            if name not in job.warned_steps:
+                job.warned_steps.add(name)
+                log.warning("job.result_not_stored name=%s step=%s error=%s", job.name, name, error)
+            return Resolution(True, "worker", now, result_missing=True)
+
+    async def _fetch_again(self, step: Step, terms: _Terms) -> object:
+        """Get a result that could not be stored. A service that still remembers the key only repeats its answer."""
+        invocation, storage, run = self.invocation, self.invocation.storage, self.invocation.run
+        key_ttl = 0.0 if terms.key_ttl == FOR_EVER_S else min(terms.key_ttl, step.key_ttl)
+        sent = step.first_sent
+        if sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
+            return MissingResult.for_good(terms.name)
+        invocation.expire_if_overdue()
+        invocation.check()
+        intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
+        try:
+            value = await invocation.job.call(terms.do, step.key)
+        except Exception as error:
+            value = MissingResult.for_now(terms.name, describe(error))
+        if storage.now() > sent + key_ttl:
+            await _list_duplicate(storage, Duplicate(run.job, run.id, terms.name, step.key, intent))
+        return value
 
 
 class _Call:
     """One call of a step, as the worker that made it knows it. An outcome of None is unknown, as after a timeout."""
 
-    def __init__(self, claim: Claim, name: str, step: Step, intent: Intent) -> None:
-        self._claim, self._storage, self._intent = claim, claim.storage, intent
+    def __init__(self, invocation: Invocation, name: str, step: Step, intent: Intent) -> None:
+        self._invocation, self._storage, self._intent = invocation, invocation.storage, intent
         self._repeats = any(each.node_id for each in step.intents[:-1])
         self._key_ends = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
-        self._item = claim.run.current.item
-        self._duplicate = Duplicate(claim.run.job, claim.run.id, name, step.key, intent)
+        self._item = invocation.run.current.item
+        self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
 
     async def record(self, outcome: Resolution | None) -> None:
         """Write the outcome into the run's record, or else report it."""
         try:
-            await self._claim.save()
+            await self._invocation.save()
         except ClaimLost:
             await self.report(outcome)
             raise
@@ -309,7 +359,7 @@ class _Call:
         return (outcome is None or outcome.done) and self._storage.now() > self._key_ends
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
-        job, storage, call = self._claim.job, self._storage, self._duplicate
+        job, storage, call = self._invocation.job, self._storage, self._duplicate
         until = storage.monotonic() + REPORT_LEASES * job.lease_time
         while True:
             try:
@@ -324,7 +374,7 @@ class _Call:
             await storage.sleep(min(job.lease_time / 10, 1.0))
 
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
-        storage, run, call = self._storage, self._claim.run, self._duplicate
+        storage, run, call = self._storage, self._invocation.run, self._duplicate
         late = late and (self._repeats or not await self._is_only_call())
         if outcome is None:
             stands = await storage.resolution(run, call.key, self._intent.token)
@@ -340,8 +390,8 @@ class _Call:
 
     def _run_ids(self) -> list[str]:
         """The step belongs to this worker's run, unless a successor has split its item off."""
-        run = self._claim.run
-        return [run.id] if self._item is None or run.parent is not None else [run.id, f"{run.id}:{self._item}"]
+        run = self._invocation.run
+        return [run.id] if self._item is None or run.parent is not None else [run.id, states.item_id(run, self._item)]
 
     async def _is_only_call(self) -> bool:
         """Whether the step is still waiting for this call alone."""
@@ -353,111 +403,14 @@ class _Call:
         return False
 
     async def _list_duplicate(self) -> None:
-        call = self._duplicate
-        await self._storage.add_duplicate(replace(call, listed=max(self._storage.clocks())))
-        log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
+        await _list_duplicate(self._storage, self._duplicate)
+
+
+async def _list_duplicate(storage: JobStorage, call: Duplicate) -> None:
+    await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
+    log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
 
 
 def unreached(run: RunRecord, name: str) -> EndAttempt:
     why = f"step {name!r} may or may not have happened, and the function no longer reaches it"
     return EndAttempt(states.doubted(run, why))
-
-
-def _done(value: object, now: float) -> Resolution:
-    try:
-        return Resolution(True, "worker", now, as_json(value, "the result", RESULT_MAX_BYTES))
-    except UsageError:
-        return Resolution(True, "worker", now, result_missing=True)
-
-
-class _RunBase(Generic[L]):
-    def __init__(self, steps: Steps) -> None:
-        self._steps, self._claim = steps, steps.claim
-        self._args, self._attempt = steps.claim.run.args, steps.claim.run.current.attempt
-
-    @property
-    def id(self) -> str:
-        """The id that was submitted, or the time of a scheduled run in UTC. An item that was split off still sees its loop's id."""
-        return self._claim.run.parent or self._claim.run.id
-
-    @property
-    def args(self) -> tuple[Any, ...]:
-        """The arguments that were submitted."""
-        return tuple(as_json(self._args, "the arguments", RECORD_VALUE_MAX_BYTES))
-
-    @property
-    def due(self) -> datetime | None:
-        """The time that a scheduled run is for, in the job's time zone. None for a submitted run."""
-        due_ms = self._claim.run.due_ms
-        return None if due_ms is None else at(due_ms).astimezone(self._claim.job.zone)
-
-    @property
-    def attempt(self) -> int:
-        """The number of this attempt, counting from 1. In a loop, each item counts its own attempts."""
-        return max(1, self._attempt)
-
-    @property
-    def token(self) -> int:
-        """A fencing token for this run's data. It rises with every attempt, across workers and restores."""
-        return self._claim.token
-
-    @property
-    def lease(self) -> L:
-        """A view of this attempt's claim, which fails once the attempt has ended or another worker has taken over.
-
-        To fence data that other runs write too, use ``tenure.assert_leader(resource).token``.
-        """
-        lease: Any = self._claim.lease
-        own: L = lease
-        return own
-
-
-class Run(_RunBase[Lease]):
-    """The first argument of a job's function. Code outside a step may run again."""
-
-    def step(
-        self,
-        name: str,
-        do: Callable[[str], T],
-        *,
-        key_ttl: Seconds = 0,
-        lookup: Callable[[str], T | None] | None = None,
-        repeat_after: Seconds | None = None,
-        **removed: NoReturn,
-    ) -> T:
-        """Call ``do(key)`` unless this step is already done, and return its result after a round trip through JSON.
-
-        If ``do`` raises, the attempt ends, and your ``except Exception`` does not see that. So return a permanent failure, such as a
-        declined card, as a result. Raise ``NotDone`` if the call certainly had no effect. After any other error, or a kill, the outcome is
-        unknown, and the arguments below decide what happens. If none of them does, the run is in doubt until an operator resolves it.
-
-        Args:
-            name: identifies the step within its run or item. Keep it the same from release to release.
-            do: receives the idempotency key, a UUID that is the same in every attempt. It returns JSON of at most 4 KiB.
-            key_ttl: how long the service remembers a key, in seconds or as a ``timedelta``. The call is repeated within 90 % of that
-                time. With ``math.inf`` it is always repeated.
-            lookup: asks the service about the key, and returns the step's result, or None if it finds nothing. After any other false
-                value, such as False or ``[]``, the run is in doubt.
-            repeat_after: call again if ``lookup`` still finds nothing after this long. A worker that is frozen for longer causes a
-                duplicate.
-        """
-        result: T = without_loop(self._steps.step(name, do, key_ttl, lookup, repeat_after, removed))
-        return result
-
-
-class AsyncRun(_RunBase[AsyncLease]):
-    """``Run`` for a job of ``tenure.aio.job``."""
-
-    def step(
-        self,
-        name: str,
-        do: Callable[[str], Awaitable[T]],
-        *,
-        key_ttl: Seconds = 0,
-        lookup: Callable[[str], Awaitable[T | None]] | None = None,
-        repeat_after: Seconds | None = None,
-        **removed: NoReturn,
-    ) -> Coroutine[Any, Any, T]:
-        """See ``Run.step``. Await it, or the run fails. tenure never cancels ``do``, not even after the lease is lost."""
-        self._steps.unawaited.append(name)
-        return self._steps.step(name, do, key_ttl, lookup, repeat_after, removed)

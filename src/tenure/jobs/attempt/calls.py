@@ -1,0 +1,146 @@
+"""The bodies of invocations: each calls one of the user's functions, and says how that ends the attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections import deque
+from typing import Any
+
+from tenure.electors.callables import check_returned
+from tenure.jobs import states
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
+from tenure.jobs.attempt.handles import AsyncRun, Run, handle_of
+from tenure.jobs.attempt.invocation import Body, Invocation
+from tenure.jobs.attempt.steps import Steps, apply_resolutions, unreached
+from tenure.jobs.times import at
+from tenure.jobs.values import Item
+
+
+def job_function(*, lost: str | None = None, save_first: bool = False) -> Body:
+    """The job's function, for a run or an item.
+
+    Args:
+        lost: the error of the previous attempt, if that counts as failed, so that the function is not called for it again now.
+        save_first: record the item before it begins.
+    """
+
+    async def body(invocation: Invocation) -> EndAttempt | None:
+        run, storage = invocation.run, invocation.storage
+        if not await apply_resolutions(invocation) and lost is not None:
+            return EndAttempt(states.attempt_lost(run, lost, storage.now(), invocation.job.retry, storage.random()))
+        if save_first:
+            await invocation.save()
+        return await (_call_schedule if run.single_attempt else _call_function)(invocation)
+
+    return body
+
+
+def next_page(after: Item | None, page: deque[Any]) -> Body:
+    """``each``. Its items are added to ``page`` once it has returned them all."""
+
+    async def body(invocation: Invocation) -> EndAttempt | None:
+        job = invocation.job
+        assert job.each is not None
+        try:
+            items = await job.call(job.each, _without_steps(invocation, "each"), after)
+            if isinstance(items, (str, bytes)):
+                return invocation.rejection("each= returned a string: return a list of items")
+            awaited = hasattr(items, "__aiter__") and not invocation.storage.blocks
+            page.extend([item async for item in items] if awaited else list(items))
+        except (Exception, SystemExit) as error:
+            return invocation.failure(error)
+        return None
+
+    return body
+
+
+def error_handler(exception: BaseException) -> Body:
+    """``on_error``."""
+
+    async def body(invocation: Invocation) -> EndAttempt | None:
+        job = invocation.job
+        assert job.on_error is not None
+        try:
+            await job.call(job.on_error, _without_steps(invocation, "on_error"), exception)
+        except (Exception, SystemExit) as error:
+            return invocation.failure(error)
+        return None
+
+    return body
+
+
+def _without_steps(invocation: Invocation, option: str) -> Run | AsyncRun:
+    steps = Steps(invocation)
+    steps.ended = invocation.rejection(f"{option}= must not run steps: run them in the job's function")
+    return handle_of(steps)
+
+
+async def _call_function(invocation: Invocation) -> EndAttempt | None:
+    """Call a job's function for a plain run or for the current item."""
+    steps, item = Steps(invocation), invocation.run.current.item
+    handle = handle_of(steps)
+    invocation.check()
+    try:
+        value = await invocation.job.call(invocation.job.function, handle, *(handle.args if item is None else [item]))
+        if inspect.isgenerator(value) or inspect.isasyncgen(value):
+            raise invocation.rejection("the job's function returned a generator, whose body has not run")
+        invocation.job.probe("end", "")
+    except (EndAttempt, ClaimLost) as early:
+        steps.ended = steps.ended or early
+    except (Exception, SystemExit) as error:
+        steps.ended = steps.ended or invocation.failure(error)
+    except BaseException as error:
+        # A task group wraps the end of an attempt.
+        if steps.ended is None or not hasattr(error, "exceptions"):
+            raise
+    ended, steps.ended = (
+        steps.ended,
+        invocation.rejection("this attempt is over: steps run only while the job's function does"),
+    )
+    if steps.busy or steps.unawaited:
+        ended = ended or invocation.rejection("the job's function returned before a step had ended: await each step")
+    while steps.busy:
+        await invocation.storage.sleep(0.01)
+    if isinstance(ended, ClaimLost):
+        raise ended
+    found = invocation.run.current.open_step()
+    return ended or (None if found is None else unreached(invocation.run, found[0]))
+
+
+async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
+    """Call a schedule's function. A coroutine is cancelled when the claim is lost."""
+    job = invocation.job
+
+    async def call() -> EndAttempt | None:
+        try:
+            value = await job.call(job.function, at(invocation.run.due_ms or 0).astimezone(job.zone))
+            if (refused := check_returned(job.function, value)) is not None:
+                raise refused
+            job.probe("end", "")
+        except (Exception, SystemExit) as error:
+            return invocation.failure(error)
+        return None
+
+    invocation.check()
+    if job.storage.blocks:
+        return await call()
+    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+
+    def cancel() -> None:
+        # The supervisor cancels a call that it has withdrawn.
+        if task is not None and not invocation.withdrawn:
+            with contextlib.suppress(RuntimeError):
+                loop.call_soon_threadsafe(task.cancel)
+
+    unsubscribe = invocation.lease.lost.on_set(cancel)
+    try:
+        return await call()
+    except asyncio.CancelledError:
+        reason = invocation.lease.lost.reason
+        return invocation.rejection(
+            f"it was cancelled, because its lease was lost: {reason}" if reason else "its task was cancelled"
+        )
+    finally:
+        unsubscribe()

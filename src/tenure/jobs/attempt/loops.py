@@ -1,0 +1,338 @@
+"""One attempt of a loop: it hands the items to the supervisor, and moves the cursor when they end.
+
+The record lists the items in progress, and one write saves them together with the cursor. So whatever state is saved, every item up to
+the highest one in it is done, split off or listed. An item makes no call before a write lists it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+from tenure.core.errors import CoordinationError
+from tenure.core.limits import RECORD_VALUE_MAX_BYTES
+from tenure.jobs import states
+from tenure.jobs.attempt.calls import job_function, next_page
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
+from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation
+from tenure.jobs.attempt.supervisor import AttemptSupervisor
+from tenure.jobs.codec import size_of
+from tenure.jobs.records import Work, describe
+from tenure.jobs.storage import ID_MAX_CHARACTERS, slot
+from tenure.jobs.values import Item, as_item, item_text
+
+# After so many items in a row were split off, the service is probably down, so the loop pauses. It tries ever more items between two
+# pauses, because these items may just be bad ones, and good ones may follow.
+PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
+PAUSE_EVERY_MISSES: Final = 100
+PAUSE_MAX_S: Final = 60.0
+# A loop that holds the job's resources lets the items that it has split off take a turn this often.
+YIELD_AFTER_S: Final = 15.0
+# The record of a loop may be this many items behind its worker.
+UNRECORDED_ITEMS: Final = 2
+# An item that is asked to wait this often is split off, so that it cannot hold up the others.
+THROTTLED_ATTEMPTS: Final = 3
+# While a loop waits for its rate, it notices a pause or a shutdown within this time.
+WAIT_SLICE_S: Final = 0.2
+# A loop that has fallen behind its rate makes up for this much.
+RATE_SLACK_S: Final = 0.02
+
+
+class _Pace:
+    """When the next item may begin, and how many may be in progress.
+
+    After a refused call, the number is halved, and then grows by one for each round of successful items, as in TCP's congestion control.
+    """
+
+    def __init__(self, rate: float | None, width: int, now: float, *, slowly: bool) -> None:
+        self._gap_s, self._most = 0.0 if rate is None else 1 / rate, width
+        self.next_at = now
+        self.width = 1.0 if slowly else float(width)
+
+    def began(self, now: float) -> None:
+        self.next_at = max(self.next_at, now - RATE_SLACK_S) + self._gap_s
+
+    def succeeded(self) -> None:
+        self.width = min(self._most, self.width + 1 / self.width)
+
+    def refused(self, until: float) -> None:
+        self.next_at, self.width = max(self.next_at, until), max(1.0, self.width / 2)
+
+
+class _Room:
+    """The bytes that concurrent items take in their common record. Use it under the claim's guard."""
+
+    def __init__(self, used: int) -> None:
+        self._limit = RECORD_VALUE_MAX_BYTES - SPARE_BYTES - used
+        self._sizes: dict[Item | None, int] = {}
+        self._largest = 0
+
+    def fits(self, work: Work) -> bool:
+        """Account for this state of an item, if there is room for it."""
+        size, before = size_of(work), self._sizes.get(work.item, 0)
+        self._largest = max(self._largest, size)
+        others = sum(self._sizes.values()) - before
+        if size > before > 0 < others and others + size > self._limit:
+            return False
+        self._sizes[work.item] = size
+        return True
+
+    def is_full(self) -> bool:
+        return (len(self._sizes) + 1) * self._largest > self._limit
+
+    def free(self, item: Item | None) -> None:
+        self._sizes.pop(item, None)
+
+
+class Loop:
+    """Args:
+    lost: the error of the previous attempt, if that counts as failed. It concerns the first item in progress, if there is one.
+    took_over: the previous attempt's worker was lost.
+
+    An item is recorded by the first write of its steps, so it needs no write of its own. If a worker dies before that, the record blames
+    the previous item. So after a takeover the first items are recorded before they begin, and an item that kills its worker is found.
+    """
+
+    def __init__(self, supervisor: AttemptSupervisor, lost: str | None, took_over: bool) -> None:
+        self._supervisor, self._claim, self._clock = supervisor, supervisor.claim, supervisor.lanes.clock
+        self._run, self._job, self._storage = run, job, storage = self._claim.run, self._claim.job, self._claim.storage
+        self._lost, self._last_error = lost, run.error or states.WORKER_LOST
+        self._leftovers = deque(work for work in run.work if work.item is not None)
+        self._first = bool(self._leftovers)
+        self._alone: Invocation | None = None
+        self._fetching: Invocation | None = None
+        self._page: deque[Any] = deque()
+        self._no_more_pages = False
+        self._careful = UNRECORDED_ITEMS * supervisor.width if took_over else 0
+        self._recorded = True
+        slowly = not took_over and bool(run.misses or self._leftovers)
+        self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slowly=slowly)
+        self._room = _Room(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
+        self._began = storage.monotonic()
+        self._ending: EndAttempt | ClaimLost | None = None
+
+    async def run(self) -> EndAttempt | None:
+        """Returns why the attempt ended early, or None if all items have been passed. Raises ClaimLost."""
+        supervisor = self._supervisor
+        if self._lost is not None and not self._leftovers:
+            return await supervisor.call(self._run.current, job_function(lost=self._lost))
+        with self._ending_early():
+            if self._run.split is not None:
+                await self._create_split_run()
+                self._pause_after_misses()
+        while True:
+            wait_s = math.inf
+            if self._ending is None:
+                with self._ending_early():
+                    wait_s = await self._hand_out()
+            if not supervisor.running and wait_s == math.inf:
+                break
+            while (invocation := await supervisor.next_ended(wait_s)) is not None:
+                with self._ending_early():
+                    await self._collect(invocation)
+                wait_s = 0.0
+        if isinstance(self._ending, ClaimLost):
+            raise self._ending
+        return self._ending
+
+    @contextlib.contextmanager
+    def _ending_early(self) -> Iterator[None]:
+        """After an exception in the block no further item begins, but those in progress finish."""
+        try:
+            yield
+        except (EndAttempt, ClaimLost) as ending:
+            self._ending = ending if self._ending is None else max(self._ending, ending, key=_precedence)
+        except CoordinationError as error:
+            storage, retry = self._storage, self._job.retry
+            failed = states.attempt_failed(self._run, describe(error), storage.now(), retry, storage.random())
+            self._ending = self._ending or EndAttempt(failed, error)
+
+    # Beginning items.
+
+    async def _hand_out(self) -> float:
+        """Start what may begin now. Returns after how many seconds more may begin, unless an item ends first."""
+        while self._has_a_lane() and (self._leftovers or self._page or not self._no_more_pages):
+            if not self._first:
+                await self._stop_if_asked()
+            if not self._leftovers and not self._page:
+                await self._fetch_page()
+            elif (wait_s := self._pace.next_at - self._clock()) > 0:
+                return min(wait_s, WAIT_SLICE_S)
+            elif self._leftovers:
+                self._resume(self._leftovers.popleft())
+            else:
+                self._begin(self._checked(self._page.popleft()))
+        return math.inf
+
+    def _has_a_lane(self) -> bool:
+        if not (running := self._supervisor.running):
+            return True
+        if self._alone in running or self._fetching is not None or len(running) + 1 > self._pace.width:
+            return False
+        with self._claim.guard:
+            return not self._room.is_full()
+
+    async def _stop_if_asked(self) -> None:
+        run, job, storage = self._run, self._job, self._storage
+        if job.stopping.is_set() or job.abandoned.is_full or await self._claim.is_paused():
+            raise EndAttempt(states.handed_back(run))
+        if job.resources and run.items_split and storage.monotonic() - self._began > YIELD_AFTER_S:
+            raise EndAttempt(states.handed_back(run, behind=storage.now()))
+        self._claim.check()
+
+    async def _fetch_page(self) -> None:
+        run = self._run
+        if self._careful:
+            await self._claim.save()
+        work = run.current if run.current.item is None else Work(attempts=1)
+        self._fetching = self._supervisor.prepare(replace(work), next_page(states.position(run), self._page))
+        self._supervisor.start(self._fetching)
+
+    def _resume(self, work: Work) -> None:
+        """Items that were in progress run one at a time, so that one which kills its worker uses up only its own attempts."""
+        first, self._first = self._first, False
+        lost = self._lost
+        if not first:
+            lost = self._last_error if work.attempts >= self._job.retry.max_attempts else None
+            with self._claim.guard:
+                work = work if lost else states.item_resumes(self._run, work)
+        self._alone = self._start(work, lost=lost, save_first=not first)
+
+    def _begin(self, item: Item) -> None:
+        concurrent = self._supervisor.width > 1
+        with self._claim.guard:
+            work = states.item_begins(self._run, item, round(self._storage.now(), 3) if concurrent else None)
+        save_first, self._careful = bool(self._careful) or not self._recorded, max(0, self._careful - 1)
+        self._start(work, lost=None, save_first=save_first)
+
+    def _start(self, work: Work, *, lost: str | None, save_first: bool) -> Invocation:
+        invocation = self._supervisor.prepare(work, job_function(lost=lost, save_first=save_first))
+        if self._supervisor.width > 1 or len(self._run.work) > 1:
+            invocation.fits = self._room.fits
+            with self._claim.guard:
+                for each in self._run.work if self._leftovers else [work]:
+                    self._room.fits(each)
+        self._pace.began(self._clock())
+        self._supervisor.start(invocation)
+        return invocation
+
+    def _checked(self, value: Any) -> Item:
+        after: Any = states.position(self._run)
+        try:
+            item: Any = as_item(value)
+        except TypeError as error:
+            raise self._rejection(
+                f"each= returned a {error}: an item must be an int, str, UUID, Decimal, date or datetime, or a tuple of these"
+            ) from None
+        if len(item_text(item)) > ID_MAX_CHARACTERS:
+            raise self._rejection(f"each= returned an item of more than {ID_MAX_CHARACTERS} characters: return an id")
+        with contextlib.suppress(TypeError, ArithmeticError):
+            if after is None or (type(item) is type(after) and item > after):
+                checked: Item = item
+                return checked
+        raise self._rejection(
+            f"each= returned {item!r} after {after!r}: return only items above `after`, in ascending order"
+        )
+
+    def _rejection(self, message: str) -> EndAttempt:
+        return EndAttempt(states.rejected(self._run, message))
+
+    # Ending items.
+
+    async def _collect(self, invocation: Invocation) -> None:
+        ended, run, claim = invocation.outcome, self._run, self._claim
+        if invocation is self._fetching:
+            self._fetching, self._no_more_pages = None, not self._page
+            if ended is not None:
+                raise ended
+            return
+        if isinstance(ended, ClaimLost):
+            raise ended
+        assert ended is None or isinstance(ended, EndAttempt)
+        work, self._recorded = invocation.published, invocation.writes > 0
+        if ended is not None:
+            await self._keep_in_loop(work, ended)
+        with claim.guard:
+            states.item_ends(run, work, ended.transition if ended else None, self._storage.now())
+        if ended is None:
+            self._pace.succeeded()
+        else:
+            await self._split_off(work, ended)
+        with claim.guard:
+            self._room.free(work.item)
+
+    async def _keep_in_loop(self, work: Work, ended: EndAttempt) -> None:
+        """Raise if an item that has not finished stays in the loop's record, so that the next attempt resumes it."""
+        if ended.transition.event == "cancelled":
+            raise ended
+        # The item is not to blame for an error that the end of the claim has caused.
+        self._claim.check()
+        if self._run.split is not None:
+            # The run of the previous item could not be created, and the record has room for only one.
+            raise EndAttempt(states.handed_back(self._run))
+        if ended.retry_after is not None and ended.transition.state == "waiting" and work.attempts < THROTTLED_ATTEMPTS:
+            await self._supervisor.notify_failure(work, ended)
+            raise self._throttled(ended)
+
+    def _throttled(self, ended: EndAttempt) -> EndAttempt:
+        """The whole loop waits for as long as the service has asked."""
+        until = self._storage.now() + (ended.retry_after or 0.0)
+        throttled = EndAttempt(states.throttled(ended.transition, until), ended.cause)
+        throttled.retry_after, throttled.reported = ended.retry_after, True
+        return throttled
+
+    async def _split_off(self, work: Work, ended: EndAttempt) -> None:
+        run = self._run
+        assert run.split is not None
+        await self._claim.save()
+        self._storage.report(run.split, ended.transition.event, ended.cause)
+        await self._create_split_run()
+        await self._supervisor.notify_failure(work, ended)
+        if ended.retry_after is not None:
+            raise self._throttled(ended)
+        if ended.refused:
+            # A longer series of refusals ends the attempt instead.
+            self._pace.refused(self._clock() + (self._job.slow_down_s if run.misses == 1 else 0.0))
+        if ended.transition.event != "handed_back":
+            self._pause_after_misses()
+
+    async def _create_split_run(self) -> None:
+        run, storage, claim = self._run, self._storage, self._claim
+        assert run.split is not None
+        item = replace(run.split, args=run.args, job=run.job)
+        item.suspect_since, item.checked_until = run.suspect_since, run.checked_until
+        claim.check()
+        while not await storage.create(item):
+            found = await storage.peek(run.job, slot(item.id))
+            if found is not None and found.instance == run.instance:
+                break
+            if found is not None and not found.finished:
+                raise self._rejection(
+                    f"an item cannot be split off, because another run is open as {found.id!r}: retry after that one"
+                )
+            # It belongs to an earlier loop with the same id.
+            item.revision = found.revision if found else 0
+        if item.current.open_step():
+            # A resolution that arrived before the item had a run of its own could not wake it.
+            await storage.wake_if_resolved(run.job, item.id)
+        run.split = None
+
+    def _pause_after_misses(self) -> None:
+        misses, storage = self._run.misses, self._storage
+        beyond = misses - PAUSE_AFTER_MISSES[-1]
+        if misses in PAUSE_AFTER_MISSES or (beyond > 0 and beyond % PAUSE_EVERY_MISSES == 0):
+            pauses = sum(misses >= each for each in PAUSE_AFTER_MISSES) + max(0, beyond) // PAUSE_EVERY_MISSES
+            until = storage.now() + min(PAUSE_MAX_S, self._job.retry.delay(pauses, storage.random()))
+            raise EndAttempt(states.postponed(self._run, f"{misses} items in a row were split off", until))
+
+
+def _precedence(ending: EndAttempt | ClaimLost) -> tuple[bool, bool, float]:
+    """Of several reasons to end an attempt, the highest counts, and of equal ones the first."""
+    if isinstance(ending, ClaimLost):
+        return True, False, 0.0
+    transition = ending.transition
+    return False, transition.event == "cancelled", 0.0 if ending.retry_after is None else transition.wake_at or 0.0

@@ -1,0 +1,46 @@
+"""What a step returns when it is done, but its result is not available."""
+
+from __future__ import annotations
+
+from typing import Final, NoReturn
+
+from tenure.jobs.errors import NonRetryableError
+
+_BINARY: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+_USES: Final = (
+    "getattr str repr format bytes fspath bool hash eq ne lt le gt ge int float complex index round neg pos abs invert "
+    "len iter aiter next reversed contains getitem setitem delitem call enter exit reduce_ex"
+)
+
+
+class MissingResult:
+    """Raises on any use, so that a run which does not need the result finishes, and no other run continues with a wrong value."""
+
+    __slots__ = ("_tenure_error",)
+
+    def __init__(self, kind: type[Exception], message: str) -> None:
+        self._tenure_error = (kind, message)
+
+    @classmethod
+    def for_good(cls, step: str) -> MissingResult:
+        return cls(
+            NonRetryableError,
+            f"step {step!r} is done, but its result could not be stored, and the call cannot be repeated safely. Supply the "
+            f"result with 'tenure jobs resolve JOB ID --step {step} --done --result JSON', and return only an id from the step",
+        )
+
+    @classmethod
+    def for_now(cls, step: str, error: str) -> MissingResult:
+        return cls(
+            RuntimeError,
+            f"step {step!r} is done, but its result could not be stored, and calling again to get it has failed: {error}",
+        )
+
+
+def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
+    kind, message = self._tenure_error
+    raise kind(message)
+
+
+for _use in (*_USES.split(), *_BINARY.split(), *(f"r{name}" for name in _BINARY.split())):
+    setattr(MissingResult, f"__{_use}__", _refuse)

@@ -1,0 +1,168 @@
+"""The leases that a job's function sees. Each is a view of real leases, which can end earlier than they do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from tenure.core import arguments
+from tenure.core.backend import Backend
+from tenure.core.errors import LossReason, UsageError
+from tenure.core.lease import AsyncLease, Lease, LeaseBase
+from tenure.core.lease_state import LeaseState, LostEvent
+from tenure.core.runtime.steps import without_loop
+from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome
+
+
+class ViewState(LeaseState):
+    """It lasts as long as all the leases that it depends on, or until it is finished."""
+
+    def __init__(self, name: str, token: int, states: Sequence[LeaseState]) -> None:
+        first = states[0]
+        super().__init__(first.owner, name.encode(), b"", token, 0, first.node_id, first.lease_ms, True)
+        # The view renews nothing, so dropping it deserves no warning.
+        self.granted_ms, self.handle = first.granted_ms, True
+        self._states: list[LeaseState] = []
+        self._unsubscribe: list[Callable[[], object]] = []
+        for state in states:
+            self.depend_on(state)
+
+    def depend_on(self, state: LeaseState) -> None:
+        self._states.append(state)
+        self._unsubscribe.append(
+            LostEvent(state).on_set(lambda: self.finish(state.reason or LossReason.EXPIRED, state.detail))
+        )
+
+    def deadline(self) -> float:
+        return min(state.deadline() for state in self._states)
+
+    def over(self) -> bool:
+        return self._ended()
+
+    def _ended(self) -> bool:
+        if not super()._ended():
+            for state in self._states:
+                if state.over() and state.reason:
+                    self.finish(state.reason, state.detail)
+        return bool(self.reason)
+
+    def finish(self, reason: LossReason, detail: str = "") -> None:
+        with self.owner.guard:
+            if not self.reason:
+                self.told, self.detail, self.reason = reason != LossReason.RELEASED, detail, reason
+            unsubscribe, self._unsubscribe = self._unsubscribe, []
+        for callback in (*unsubscribe, *self.take_callbacks()):
+            callback()
+
+
+class Viewed(Protocol):
+    """What is behind a view."""
+
+    def fencing_lease(self) -> LeaseBase | None:
+        """The real lease whose token the backend checks."""
+
+    async def verify(self, *, blocking: bool) -> None:
+        """Ask the backend, and end the view's state if it is no longer held."""
+
+    def withdraw(self, reason: LossReason) -> None: ...
+
+
+class ViewedResource:
+    """A resource that a loop holds for all its items, so that one item cannot release it."""
+
+    def __init__(self, lease: LeaseBase) -> None:
+        self._lease = lease
+
+    def fencing_lease(self) -> LeaseBase:
+        return self._lease
+
+    async def verify(self, *, blocking: bool) -> None:
+        await verify_lease(self._lease, blocking=blocking)
+
+    def withdraw(self, reason: LossReason) -> None:
+        pass
+
+
+async def verify_lease(lease: LeaseBase, *, blocking: bool) -> None:
+    backend = lease._backend
+    call = backend.verify(lease._state)
+    if blocking:
+        backend.run(call)
+    else:
+        await backend.run_async(call)
+
+
+class _ViewBase(LeaseBase):
+    """What both kinds of views share. The real leases are renewed anyway, so there is nothing to extend."""
+
+    __slots__ = ()
+    _viewed: Viewed
+    _state: ViewState
+
+    def _fencing(self) -> LeaseBase | None:
+        granted = None if self._state.over() else self._viewed.fencing_lease()
+        return None if self._state.over() else granted
+
+    def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
+        self._backend.check_process()
+        if not self._state.over():
+            self._viewed.withdraw(LossReason.RELEASED)
+            self._state.finish(LossReason.RELEASED)
+
+    def _released(self) -> bool:
+        held = not self._state.over()
+        self.release_soon()
+        return held
+
+    def _extended(self, lease_time: arguments.Seconds | None) -> ExtendOutcome:
+        self._lease_ms(lease_time)
+        return NotHeld() if self._state.over() else Extended(self.remaining())
+
+    def _not_exported(self) -> UsageError:
+        return UsageError("the lease of a run cannot be exported", "another worker takes over when this attempt ends")
+
+
+class LeaseView(_ViewBase, Lease):
+    def __init__(self, backend: Backend, state: ViewState, viewed: Viewed) -> None:
+        super().__init__(backend, state)
+        self._viewed = viewed
+
+    def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
+        return self._extended(lease_time)
+
+    def verify(self) -> None:
+        self.check()
+        without_loop(self._viewed.verify(blocking=True))
+        self.check()
+
+    def export(self, lease_time: arguments.Seconds | None = None) -> str:
+        raise self._not_exported()
+
+    def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
+        return self._released()
+
+
+class AsyncLeaseView(_ViewBase, AsyncLease):
+    def __init__(self, backend: Backend, state: ViewState, viewed: Viewed) -> None:
+        super().__init__(backend, state)
+        self._viewed = viewed
+
+    def for_threads(self) -> Lease:
+        return LeaseView(self._backend, self._state, self._viewed)
+
+    async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
+        return self._extended(lease_time)
+
+    async def verify(self) -> None:
+        self.check()
+        await self._viewed.verify(blocking=False)
+        self.check()
+
+    async def export(self, lease_time: arguments.Seconds | None = None) -> str:
+        raise self._not_exported()
+
+    def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
+        released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        released.set_result(self._released())
+        return released

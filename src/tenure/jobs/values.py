@@ -1,0 +1,129 @@
+"""The values that a job stores for its user: ids, arguments, results and the items of a loop.
+
+They are JSON, in which a ``UUID``, ``Decimal``, ``date`` or ``datetime`` is an object with the single key ``$tenure``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from tenure.core import arguments
+from tenure.core.errors import UsageError
+
+RunId = str | int | UUID
+Item = int | str | UUID | Decimal | date | tuple[Any, ...]
+
+_TAG: Final = "$tenure"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, ensure_ascii=False)
+_PLAIN: Final = frozenset((str, int, float, bool, type(None)))
+
+
+def id_text(id: object) -> str:
+    """The string under which a run is stored, so that ``17`` and ``"17"`` are the same run."""
+    if isinstance(id, bool) or not isinstance(id, (str, int, UUID)):
+        raise UsageError(
+            f"run id must be a string, an integer or a UUID, got {type(id).__name__}", 'for example, "order-17"'
+        )
+    if id == "":
+        raise UsageError(f"run id must not be empty, got {arguments.shown(id)}", 'for example, "order-17"')
+    return str.__str__(id) if isinstance(id, str) else str(int(id) if isinstance(id, int) else id)
+
+
+def pack(value: object, what: str, max_bytes: int) -> Any:
+    """Return the stored form of ``value``. Raises UsageError if it has none, or if that takes too many bytes in UTF-8."""
+    try:
+        text = _ENCODER.encode(tagged(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(
+            f"{what} cannot be stored: {error}",
+            "use strings, finite numbers, lists, dicts, UUID, Decimal, date and datetime, and an id instead of an object",
+        ) from None
+    if (size := len(text.encode("utf-8", "surrogatepass"))) > max_bytes:
+        raise UsageError(
+            f"{what} takes {size} bytes as JSON, and the limit is {max_bytes}", "store an id instead of the data"
+        )
+    return json.loads(text)
+
+
+def tagged(value: Any) -> Any:
+    """Replace the values that JSON lacks. Anything unknown stays, so that the JSON encoder refuses it."""
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, (list, tuple)):
+        return [tagged(each) for each in value]
+    if isinstance(value, dict):
+        if hasattr(type(value), "__getattr__"):
+            raise TypeError(f"a {type(value).__name__} would lose its attributes")
+        entries = {key: tagged(each) for key, each in value.items()}
+        return {_TAG: entries} if _TAG in entries else entries
+    if isinstance(value, datetime):
+        zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+        return {_TAG: ["datetime", value.isoformat(), *([zone] if zone else [])]}
+    if isinstance(value, date):
+        return {_TAG: ["date", value.isoformat()]}
+    if isinstance(value, (UUID, Decimal)):
+        return {_TAG: ["uuid" if isinstance(value, UUID) else "decimal", str(value)]}
+    return value
+
+
+def unpack(stored: Any) -> Any:
+    """Return a new copy of the value that ``pack`` has stored."""
+    if type(stored) is list:
+        return [unpack(each) for each in stored]
+    if type(stored) is not dict:
+        return stored
+    inner = stored.get(_TAG, stored)
+    if type(inner) is dict:
+        return {key: unpack(each) for key, each in inner.items()}
+    return _PARSERS[inner[0]](*inner[1:])
+
+
+def _datetime(text: str, zone: str | None = None) -> datetime:
+    value = datetime.fromisoformat(text)
+    if zone is not None:
+        # Where this machine does not know the zone, or has other rules for it, the value keeps its offset.
+        with contextlib.suppress(LookupError):
+            for fold in (0, 1):
+                if (local := value.replace(tzinfo=ZoneInfo(zone), fold=fold)).utcoffset() == value.utcoffset():
+                    return local
+    return value
+
+
+_PARSERS: Final[dict[str, Any]] = {"uuid": UUID, "decimal": Decimal, "date": date.fromisoformat, "datetime": _datetime}
+
+
+def as_item(value: Any) -> Item:
+    """Return an item as a later attempt would read it. Raises TypeError if ``value`` cannot be one."""
+    parts = value if isinstance(value, tuple) else (value,)
+    for part in parts:
+        if type(part) not in (int, str) and not isinstance(part, (UUID, Decimal, date)):
+            raise TypeError(type(part).__name__)
+    item: Item = tuple(unpack(tagged(value))) if isinstance(value, tuple) else unpack(tagged(value))
+    return item
+
+
+def load_item(stored: Any) -> Item:
+    value = unpack(stored)
+    return as_item(tuple(value) if type(value) is list else value)
+
+
+def item_key(item: Item | None) -> Any:
+    """The JSON value that stands for an item in its idempotency keys. Never change it, because the keys of open runs depend on it."""
+    if isinstance(item, tuple):
+        return [item_key(each) for each in item]
+    if isinstance(item, datetime) and item.utcoffset() is not None:
+        return item.astimezone(timezone.utc).isoformat()
+    if isinstance(item, date):
+        return item.isoformat()
+    return str(item) if isinstance(item, (UUID, Decimal)) else item
+
+
+def item_text(item: Item) -> str:
+    """How an item is shown, and how it appears in the id of its own run."""
+    return _ENCODER.encode(item_key(item)) if isinstance(item, tuple) else str(item_key(item))

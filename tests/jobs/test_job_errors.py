@@ -1,0 +1,129 @@
+"""``retry_on``, ``NonRetryableError``, ``retry_after``, ``on_error``, and how long a failure stays visible."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import AsyncRun, Run
+from tenure.jobs.storage import JobStorage
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states, stepping, stored
+
+pytestmark = pytest.mark.fast
+
+
+def raising(error: Exception) -> Any:
+    def do(*_: object) -> None:
+        raise error
+
+    return do
+
+
+@pytest.mark.parametrize(("error", "state"), [(ConnectionRefusedError(), "done"), (TimeoutError(), "in_doubt")])
+def test_only_exceptions_in_retry_on_prove_that_nothing_happened(
+    tenure_local: tenure.Coordinator, error: Exception, state: str
+) -> None:
+    stepping(tenure_local, raising(error), retry_on=(ConnectionRefusedError,)).run("a")
+    assert stepping(tenure_local, str).run("a").state == state
+
+
+def test_bad_retry_on_fails_the_run_before_the_call(tenure_local: tenure.Coordinator) -> None:
+    assert "retry_on must be" in str(stepping(tenure_local, pytest.fail, retry_on=["OSError"]).run("a").error)
+
+
+def test_non_retryable_error_fails_the_run_or_the_item_immediately(tenure_local: tenure.Coordinator) -> None:
+    declined = raising(tenure.NonRetryableError("declined"))
+    state = stepping(tenure_local, declined, key_ttl=DAY).run("a")
+    assert (state.state, state.error, "in do" in str(state.traceback)) == (
+        "failed",
+        "NonRetryableError: declined",
+        True,
+    )
+    assert tenure.job(tenure_local, "loop", each=pages([1]))(declined).run("a").state == "done"
+    assert states(tenure_local, "loop") == {"a:1": "failed"}
+
+
+def test_run_is_not_retried_before_retry_after(tenure_fake: FakeCoordinator) -> None:
+    state = stepping(tenure_fake, raising(tenure.NotDone(retry_after=timedelta(minutes=5)))).run("a")
+    assert state.due is not None
+    assert state.due.timestamp() == pytest.approx(JobStorage(tenure_fake).now() + 300, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("given", "seconds"),
+    [
+        (2, 2),
+        ("2.5", 2.5),
+        ("Wed, 21 Oct 2015 07:28:00 GMT", 0),
+        (-1, 0),
+        (1e99, 7 * DAY),
+        ("soon", None),
+        (None, None),
+    ],
+)
+def test_retry_after_takes_what_a_header_can_hold(given: Any, seconds: float | None) -> None:
+    assert tenure.NotDone(retry_after=given).retry_after == seconds
+
+
+def test_on_error_is_called_after_each_failed_attempt_even_if_it_raises(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen, error = list[object](), OSError("no route")
+
+    def on_error(run: Run, exception: BaseException) -> None:
+        seen.append((run.id, run.attempt, exception, tenure_local.jobs.run("job", run.id).state))
+        raise ValueError("a bug in the handler")
+
+    job = tenure.job(tenure_local, "job", on_error=on_error, max_attempts=2, **QUICK)(raising(error))
+    assert [job.run("a").state for _ in range(3)] == ["waiting", "failed", "failed"]
+    assert seen == [("a", 1, error, "waiting"), ("a", 2, error, "failed")]
+    assert caplog.text.count("job.on_error_failed") == 2
+
+
+def test_on_error_names_the_item_of_an_asyncio_loop(tenure_local: tenure.Coordinator) -> None:
+    seen: list[object] = []
+
+    async def on_error(run: AsyncRun, exception: BaseException) -> None:
+        seen.append((run.item, type(exception)))
+
+    @tenure.aio.job(tenure_local, "job", each=pages([0, 1]), on_error=on_error)
+    async def job(run: AsyncRun, item: int) -> float:
+        return 1 / item
+
+    assert (asyncio.run(job.run("a")).state, seen) == ("done", [(0, ZeroDivisionError)])
+
+
+def test_on_error_hears_of_a_run_that_fails_because_its_worker_died(tenure_local: tenure.Coordinator) -> None:
+    seen: list[str] = []
+    job = tenure.job(tenure_local, "job", max_attempts=1, on_error=lambda run, error: seen.append(str(error)))(kill)
+    crash(job)
+    assert (job.run("a").state, ["worker died" in each and "GIL" in each for each in seen]) == ("failed", [True])
+
+
+def test_finished_run_keeps_the_traceback_of_its_last_failure(tenure_local: tenure.Coordinator) -> None:
+    stepping(tenure_local, raising(tenure.NotDone())).run("a")
+    state = stepping(tenure_local, str).run("a")
+    assert (state.state, "in do" in str(state.traceback)) == ("done", True)
+
+
+def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordinator) -> None:
+    times: list[datetime] = []
+
+    @tenure.scheduled(tenure_fake, "job", every=4 * 3600)
+    def report(due: datetime) -> None:
+        times.append(due)
+        if len(times) == 1:
+            raise OSError("no route")
+
+    with JobDriver(report) as driver:
+        driver.advance(6 * DAY)
+        id = times[0].strftime("%Y-%m-%dT%H:%M:%SZ")
+        assert "in report" in str(stored(tenure_fake, id).traceback)
+        driver.advance(2 * DAY)
+    assert without_loop(JobStorage(tenure_fake).peek("job", id)) is None

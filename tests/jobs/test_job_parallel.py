@@ -1,0 +1,204 @@
+"""Loops with concurrent items, a rate, or a service that asks them to slow down."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+from collections import Counter
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import AsyncRun, Run
+from tenure.jobs.attempt.lanes import TaskLanes
+from tenure.jobs.definition import ITEM_CONCURRENCY_MAX
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, record_writes, states, stored
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+def test_items_run_concurrently_up_to_the_limit(coordinator: tenure.Coordinator) -> None:
+    together, service, inside = threading.Barrier(8), Service(), set[int]()
+
+    @tenure.job(coordinator, "job", each=pages(range(32), 5), item_concurrency=8)
+    def job(run: Run, item: int) -> None:
+        inside.add(item)
+        assert len(inside) <= 8
+        run.step("charge", lambda key: (together.wait(20), service.charge(item, key)))
+        inside.remove(item)
+
+    assert (job.run("a").state, states(coordinator)) == ("done", {})
+    assert (service.effects, stored(coordinator).items) == (Counter(range(32)), 32)
+
+
+def test_concurrent_asyncio_items_share_their_writes(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writes, keys = record_writes(monkeypatch), list[str]()
+
+    async def charge(key: str) -> None:
+        keys.append(key)
+
+    @tenure.aio.job(tenure_local, "job", each=pages(range(320), 320), item_concurrency=32)
+    async def job(run: AsyncRun, item: int) -> None:
+        await run.step("charge", charge)
+
+    assert asyncio.run(job.run("a")).state == "done"
+    assert (len(keys), len(set(keys))) == (320, 320)
+    assert len(writes) < 160
+
+
+def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: tenure.Coordinator) -> None:
+    service, together = Service(knows_keys=True), threading.Barrier(4)
+
+    @tenure.job(tenure_local, "job", each=pages(range(8), 8), item_concurrency=4, max_attempts=3, **QUICK)
+    def job(run: Run, item: int) -> None:
+        def charge(key: str) -> str:
+            if item < 4 and run.attempt == 1:
+                together.wait(20)
+                kill()
+            return kill() if item == 2 else service.charge(item, key)
+
+        run.step("charge", charge, key_ttl=DAY)
+
+    for _ in range(3):
+        crash(job)
+    assert job.run("a").state == "done"
+    assert (states(tenure_local), sorted(service.effects.elements())) == ({"a:2": "failed"}, [0, 1, 3, 4, 5, 6, 7])
+
+
+def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(tenure_local: tenure.Coordinator) -> None:
+    service, together, receipts = Service(), threading.Barrier(32), list[int]()
+
+    @tenure.job(tenure_local, "job", each=pages(range(64), 64), item_concurrency=32)
+    def job(run: Run, item: int) -> None:
+        def charge(key: str) -> str:
+            if item < 32:
+                together.wait(20)
+            return service.charge(item, key).ljust(4000)
+
+        assert run.step("charge", charge).strip() == f"charge-{item}"
+        run.step("receipt", lambda key: receipts.append(item))
+
+    assert job.run("a").state == "done"
+    assert states(tenure_local)
+    assert {job.run(id).state for id in states(tenure_local)} == {"done"}
+    assert (service.effects, sorted(receipts)) == (Counter(range(64)), list(range(64)))
+
+
+def test_item_that_hangs_is_a_problem_while_the_others_make_progress(tenure_fake: FakeCoordinator) -> None:
+    hanging, over, found = threading.Event(), threading.Event(), list[str]()
+
+    @tenure.job(tenure_fake, "job", each=pages(range(3), 3), item_concurrency=2, lease_time=3600)
+    def job(run: Run, item: int) -> None:
+        if item == 0:
+            run.step("hang", lambda key: (hanging.set(), over.wait(60)))  # type: ignore[func-returns-value]  # two calls
+        elif item == 1:
+            assert hanging.wait(20)
+            tenure_fake.clock.advance(1000)
+        else:
+            run.step("look", lambda key: found.extend(each.kind for each in tenure_fake.jobs.problems()))
+            over.set()
+
+    assert (job.run("a").state, found) == ("done", ["too_long"])
+
+
+def test_items_begin_at_the_rate(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop's clock moves only while it waits for nothing but its rate."""
+    now, began, real = [0.0], list[float](), TaskLanes.wait
+
+    async def wait(lanes: TaskLanes, seconds: float) -> None:
+        if lanes._tasks:
+            await real(lanes, seconds)
+        else:
+            now[0] += seconds + 1e-9
+
+    monkeypatch.setattr(TaskLanes, "clock", lambda lanes: now[0])
+    monkeypatch.setattr(TaskLanes, "wait", wait)
+
+    @tenure.aio.job(tenure_local, "job", each=pages(range(10), 3), item_concurrency=4, item_rate=2)
+    async def job(run: AsyncRun, item: int) -> None:
+        began.append(now[0])
+
+    assert asyncio.run(job.run("a")).state == "done"
+    assert began == pytest.approx([item / 2 for item in range(10)], abs=1e-6)
+
+
+def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: FakeCoordinator) -> None:
+    """The service takes three calls a minute."""
+    calls: list[tuple[int, int]] = []
+    refusals = Counter[int]()
+
+    @tenure.job(tenure_fake, "job", each=pages(range(9)))
+    def job(run: Run, item: int) -> None:
+        def charge(key: str) -> None:
+            minute = int(tenure_fake.clock.now() - start) // 60
+            if sum(at == minute for at, _ in calls) == 3:
+                refusals[minute] += 1
+                raise tenure.NotDone(retry_after="60")
+            calls.append((minute, item))
+
+        run.step("charge", charge)
+
+    start = tenure_fake.clock.now()
+    with JobDriver(job) as driver:
+        job.submit("a")
+        driver.advance(200)
+    assert (calls, refusals) == ([(item // 3, item) for item in range(9)], {0: 1, 1: 1})
+    assert (stored(tenure_fake).state, stored(tenure_fake).items_split) == ("done", 0)
+
+
+def test_item_that_is_always_asked_to_wait_does_not_hold_up_the_others(tenure_fake: FakeCoordinator) -> None:
+    done: list[int] = []
+
+    @tenure.job(tenure_fake, "job", each=pages(range(3)))
+    def job(run: Run, item: int) -> None:
+        if item == 0:
+            raise tenure.NotDone(retry_after=10)
+        done.append(item)
+
+    for _ in range(3):
+        assert job.run("a").state == "waiting"
+        tenure_fake.clock.advance(10.1)
+    assert (job.run("a").state, done, list(states(tenure_fake))) == ("done", [1, 2], ["a:0"])
+
+
+def test_concurrent_items_that_are_asked_to_wait_all_finish(coordinator: tenure.Coordinator) -> None:
+    service, numbers = Service(), itertools.count()
+
+    @tenure.job(coordinator, "job", each=pages(range(40), 7), item_concurrency=8, **QUICK)
+    def job(run: Run, item: int) -> None:
+        def charge(key: str) -> str:
+            if next(numbers) % 20 > 13:
+                raise tenure.NotDone(retry_after=0.01)
+            return service.charge(item, key)
+
+        run.step("charge", charge)
+
+    with job:
+        job.submit("a")
+        eventually(lambda: len(service.effects) == 40 and not states(coordinator), 30)
+    assert service.effects == Counter(range(40))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"item_concurrency": 0},
+        {"item_concurrency": ITEM_CONCURRENCY_MAX + 1},
+        {"item_rate": 0},
+        {"item_rate": "1"},
+        {"item_concurrency": 2, "each": None},
+        {"timeout": 0},
+        {"on_error": "alert"},
+    ],
+    ids=str,
+)
+def test_bad_option_is_refused(tenure_local: tenure.Coordinator, options: dict[str, Any]) -> None:
+    tenure.job(tenure_local, "job", each=pages([]), item_concurrency=ITEM_CONCURRENCY_MAX, item_rate=0.001)
+    with pytest.raises(tenure.UsageError, match=next(iter(options))):
+        tenure.job(tenure_local, "job", **{"each": pages([]), **options})

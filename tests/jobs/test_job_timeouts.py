@@ -1,0 +1,223 @@
+"""Calls that hang: ``timeout`` and ``cancel`` free the job, and the call that was given up can do no harm."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import AsyncRun, Run, definition
+from tenure.jobs.attempt import supervisor
+from tenure.jobs.worker.dispatcher import JobDispatcher
+from tenure.testing import FakeCoordinator
+from tests.jobs.support_jobs import DAY, QUICK, pages, states, stored
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+
+class Hang:
+    """A call that hangs until the test ends it. With a fake coordinator, it uses up the job's timeout of 5 s."""
+
+    def __init__(self) -> None:
+        self.began, self.over = threading.Event(), threading.Event()
+
+    def in_the_service(self, *_: object) -> str:
+        self.began.set()
+        assert self.over.wait(60)
+        return "late"
+
+    def time_out(self, fake: FakeCoordinator, work: Any) -> Any:
+        """Call ``work``, and move the clock when the call hangs."""
+        mover = threading.Thread(target=lambda: self.began.wait(60) and fake.clock.advance(6))
+        mover.start()
+        try:
+            return work()
+        finally:
+            mover.join()
+
+
+@pytest.fixture
+def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hang]:
+    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.01)
+    monkeypatch.setattr(supervisor, "CANCEL_GRACE_S", 0.01)
+    yield (hanging := Hang())
+    hanging.over.set()
+
+
+def test_timeout_fails_the_attempt_with_the_stack_and_a_late_result_resolves_the_doubt(
+    tenure_fake: FakeCoordinator, hang: Hang
+) -> None:
+    results: list[str] = []
+    job = tenure.job(tenure_fake, "job", timeout=5, resources=["rows"], **QUICK)(
+        lambda run: results.append(run.step("mail", hang.in_the_service))
+    )
+    state = hang.time_out(tenure_fake, lambda: job.run("a"))
+    assert (state.state, state.error) == ("waiting", "TimeoutError: the call took longer than the job's timeout of 5 s")
+    assert "in in_the_service" in state.traceback
+    assert job.run("a").state == "in_doubt"
+    hang.over.set()
+    eventually(lambda: states(tenure_fake) == {"a": "ready"})
+    assert (job.run("a").state, results) == ("done", ["late"])
+
+
+@pytest.mark.parametrize("loop", [False, True])
+def test_abandoned_thread_begins_no_step_and_its_leases_fail(
+    tenure_fake: FakeCoordinator, hang: Hang, loop: bool
+) -> None:
+    refused, checked = list[str](), threading.Event()
+
+    def function(run: Run, item: int = 1) -> None:
+        if item == 2:
+            hang.over.set()
+            assert checked.wait(60)
+            tenure_fake.records.put("fenced", b"2", lease=tenure.assert_leader("rows"))
+            return
+        rows = tenure.assert_leader("rows")
+        hang.in_the_service()
+        for use in (
+            tenure.assert_leader,
+            lambda: tenure.assert_leader("rows"),
+            lambda: tenure_fake.records.put("fenced", b"1", lease=rows),
+            lambda: tenure_fake.records.put("own", b"1", lease=run.lease),
+            lambda: run.step("mail", pytest.fail),
+        ):
+            try:
+                use()
+            except BaseException as error:
+                refused.append(type(error).__name__)
+        checked.set()
+
+    job = tenure.job(tenure_fake, "job", timeout=5, resources=["rows"], each=pages([1, 2]) if loop else None)(function)
+    assert hang.time_out(tenure_fake, lambda: job.run("a")).state == ("done" if loop else "waiting")
+    hang.over.set()
+    assert checked.wait(60)
+    assert refused == ["NotLeaderError", "NotLeaderError", "FencedError", "FencedError", "ClaimLost"]
+    assert states(tenure_fake) == {"a:1" if loop else "a": "waiting"}
+
+
+def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenure_local: tenure.Coordinator) -> None:
+    keys, cancelled, began = list[str](), list[bool](), asyncio.Event()
+
+    async def in_the_service(key: str) -> None:
+        keys.append(key)
+        began.set()
+        try:
+            await asyncio.sleep(60 * (len(keys) == 1))
+        except asyncio.CancelledError:
+            cancelled.append(True)
+            raise
+
+    @tenure.aio.job(tenure_local, "job", timeout=1000, **QUICK)
+    async def job(run: AsyncRun) -> None:
+        await run.step("charge", in_the_service, key_ttl=DAY)
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        first = asyncio.create_task(job.run("a"))
+        await began.wait()
+        loop.time = lambda real=loop.time: real() + 1000  # type: ignore[method-assign, misc]  # the timeout passes
+        assert "in in_the_service" in str((await first).traceback)
+        assert (await job.run("a")).state == "done"
+
+    asyncio.run(main())
+    assert (cancelled, len(keys), len(set(keys))) == ([True], 2, 1)
+
+
+def test_schedule_that_times_out_has_failed_and_its_next_time_runs(coordinator: tenure.Coordinator, hang: Hang) -> None:
+    times: list[datetime] = []
+
+    @tenure.scheduled(coordinator, "job", every=0.1, timeout=0.2)
+    def report(due: datetime) -> None:
+        times.append(due)
+        if not hang.began.is_set():
+            hang.in_the_service()
+
+    with report:
+        eventually(lambda: len(times) > 1, 20)
+    assert "TimeoutError" in str(coordinator.jobs.state("job").runs[-1].error)
+
+
+@pytest.mark.parametrize("notified", [True, False])
+def test_cancel_frees_a_job_whose_call_hangs_and_keeps_showing_the_call(
+    coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, notified: bool
+) -> None:
+    if not notified:
+        heard = JobDispatcher._heard
+        monkeypatch.setattr(JobDispatcher, "_heard", lambda self, text: text.startswith("cancel") or heard(self, text))
+        monkeypatch.setattr("tenure.jobs.worker.dispatcher.POLL_S", 0.05)
+        monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
+
+    @tenure.job(coordinator, "job", resources=["rows"])
+    def job(run: Run) -> None:
+        run.step("mail", hang.in_the_service if run.id == "a" else str)
+
+    with job:
+        job.submit("a")
+        assert hang.began.wait(20)
+        job.submit("b")
+        coordinator.jobs.cancel("job", "a")
+        eventually(lambda: coordinator.jobs.run("job", "b").state == "done", 20)
+    doubt = coordinator.jobs.run("job", "a").doubt
+    assert (doubt and doubt.step, coordinator.jobs.problems()) == ("mail", [])
+    hang.over.set()
+    eventually(lambda: coordinator.jobs.run("job", "a").doubt is None, 20)
+
+
+def test_cancel_cancels_a_task_that_hangs(tenure_local: tenure.Coordinator, hang: Hang) -> None:
+    async def main() -> None:
+        began = asyncio.Event()
+
+        @tenure.aio.job(tenure_local, "job")
+        async def job(run: AsyncRun) -> None:
+            began.set()
+            await asyncio.sleep(600)
+
+        async with job:
+            await job.submit("a")
+            await began.wait()
+            await tenure_local.aio.jobs.cancel("job", "a")
+
+    asyncio.run(main())
+    assert stored(tenure_local).state == "cancelled"
+
+
+def test_worker_with_too_many_hung_calls_reports_that_and_continues_when_they_return(
+    tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(definition, "ABANDONED_MAX", 3)
+    calls: list[str] = []
+
+    @tenure.job(tenure_local, "job", timeout=0.2, concurrency=1, **QUICK)
+    def job(run: Run) -> None:
+        calls.append(run.id)
+        hang.in_the_service()
+
+    with job:
+        job.submit("a")
+        eventually(lambda: any("3 calls that timed out" in each.message for each in tenure_local.jobs.problems()), 20)
+        assert len(calls) <= 3
+        hang.over.set()
+        eventually(lambda: not states(tenure_local) and not tenure_local.jobs.problems(), 20)
+
+
+def test_runs_see_neither_the_context_nor_the_thread_state_of_earlier_ones(tenure_local: tenure.Coordinator) -> None:
+    tenant, local, seen = contextvars.ContextVar("tenant", default=""), threading.local(), list[object]()
+
+    @tenure.job(tenure_local, "job", concurrency=1, each=pages([1, 2]))
+    def job(run: Run, item: int) -> None:
+        seen.append((tenant.get(), getattr(local, "tenant", run.id) == run.id))
+        tenant.set(run.id)
+        local.tenant = run.id
+
+    with job:
+        job.submit("a")
+        job.submit("b")
+        eventually(lambda: len(seen) == 4, 20)
+    assert seen == [("", True)] * 4
