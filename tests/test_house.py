@@ -100,8 +100,6 @@ LAZY_IMPORT = ("tenure.core.coordinator", "tenure.jobs.admin")
 SHARED_CLASS_NAMES = {
     # The second is the asyncio form of the first.
     "Tenure": ["tenure.integrations.flask", "tenure.integrations.starlette"],
-    # The second is public, so the first is the one to rename.
-    "RunRecord": ["tenure.jobs.records", "tenure.observe.recorder"],
 }
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "marshal", "shelve"})
 

@@ -22,7 +22,7 @@ STEPS = {
     "print": r.Step("k3", 2, done=True, result_missing=True, first_sent=5.5),
     "mail": r.Step("k2", 2, new_keys=1, intents=[INTENT], key_ttl=60.0, noticed=6.5, checked_until=3.5),
 }
-ITEM = r.RunRecord(
+ITEM = r.StoredRun(
     "night:4",
     "b1",
     1.5,
@@ -34,7 +34,7 @@ ITEM = r.RunRecord(
     work=[r.Work(4, STEPS, attempts=2, attempt=3, progress_at=8.5)],
     job="billing",
 )
-RUN = r.RunRecord(
+RUN = r.StoredRun(
     "night",
     "b1",
     1.5,
@@ -75,7 +75,7 @@ RUN = r.RunRecord(
 SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2)
 SAMPLES: list[Stored] = [
     RUN,
-    r.Entry(r.RunRecord("night", "b1", 1.5, 2), OWNER),
+    r.Entry(r.StoredRun("night", "b1", 1.5, 2), OWNER),
     r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
     r.Registration(

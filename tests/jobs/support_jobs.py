@@ -13,7 +13,7 @@ from tenure.core.backend import Write
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import RunRecord
+from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
 from tenure.jobs.sweep import sweep
@@ -137,7 +137,7 @@ def entries(coordinator: tenure.Coordinator) -> list[str]:
     return stored_keys(coordinator, "job/queue/", "job/later/", "job/parked/")
 
 
-def stored(coordinator: tenure.Coordinator, id: str = "a") -> RunRecord:
+def stored(coordinator: tenure.Coordinator, id: str = "a") -> StoredRun:
     """The record of a run, with everything that ``RunState`` does not show."""
     run = without_loop(JobStorage(coordinator).peek("job", id))
     assert run is not None

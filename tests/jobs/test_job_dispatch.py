@@ -13,7 +13,7 @@ from tenure.core.limits import FIRST_PAGE
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import executor
 from tenure.jobs.executor import Disposition, work_on
-from tenure.jobs.records import Entry, Resolution, RunRecord
+from tenure.jobs.records import Entry, Resolution, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
 from tenure.jobs.worker import dispatcher, served
@@ -32,7 +32,7 @@ def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_due_retry_goes_before_runs_that_were_submitted_after_it() -> None:
     def entry(id: str, at: int, **fields: Any) -> Entry:
-        return Entry(RunRecord(id, id, at, 1, **fields), key=f"job/queue/job/{at * 10**6:017d}.0.a")
+        return Entry(StoredRun(id, id, at, 1, **fields), key=f"job/queue/job/{at * 10**6:017d}.0.a")
 
     finder = Finder(lambda run: 0, lambda run, owner: False, None)
     listing = finder.begin_listing(100)

@@ -10,7 +10,7 @@ import pytest
 
 from tenure.core.backend import Loss
 from tenure.jobs import states
-from tenure.jobs.records import Intent, Owner, RunRecord, State, Step, Work
+from tenure.jobs.records import Intent, Owner, State, Step, StoredRun, Work
 from tenure.jobs.states import Event, RetryPolicy, Transition
 
 pytestmark = pytest.mark.fast
@@ -19,7 +19,7 @@ NOW = 1000.0
 RETRY = RetryPolicy(3, 10.0, 25.0)
 OWNER = Owner("worker", 7)
 
-EVENTS: dict[Event, Callable[[RunRecord], Transition]] = {
+EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "claimed": lambda run: states.claimed(run, OWNER, "node", 1, counts=True),
     "completed": lambda run: states.completed(),
     "completed_late": lambda run: states.completed_late(),
@@ -56,12 +56,12 @@ HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 EXPECTED = {row[0]: dict(zip(HEADER[1:], row[1:], strict=True)) for row in ROWS}
 
 
-def run_in(state: State, attempts: int = 2, **fields: Any) -> RunRecord:
+def run_in(state: State, attempts: int = 2, **fields: Any) -> StoredRun:
     ended = NOW if state in ("done", "cancelled") else None
-    return RunRecord("a", "instance", 0.0, 1, state, work=[Work(attempts=attempts)], ended=ended, job="job", **fields)
+    return StoredRun("a", "instance", 0.0, 1, state, work=[Work(attempts=attempts)], ended=ended, job="job", **fields)
 
 
-def after(run: RunRecord, event: Event) -> RunRecord:
+def after(run: StoredRun, event: Event) -> StoredRun:
     states.apply(run, EVENTS[event](run), NOW)
     return run
 

@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Registration, RunRecord
+from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.status import JobStatus, read_status
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
@@ -49,7 +49,7 @@ def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordi
 
 def test_size_of_the_answers_does_not_grow_with_the_open_runs() -> None:
     def size(count: int) -> int:
-        runs = [RunRecord(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
+        runs = [StoredRun(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
         jobs = summarize([JobStatus(Registration("job", "job"), open=runs)], 100.0, ROWS_MAX)
         return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None), gauges(jobs)]))
 

@@ -27,9 +27,9 @@ from tenure.jobs.records import (
     Pause,
     Registration,
     Resolution,
-    RunRecord,
     State,
     Step,
+    StoredRun,
 )
 from tenure.jobs.status import Doubt, JobState, RunState
 from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
@@ -91,7 +91,7 @@ class AsyncJobs:
         """
         if state is not None and state not in get_args(State):
             raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}", "pass one of these")
-        storage, runs = self._storage, list[RunRecord]()
+        storage, runs = self._storage, list[StoredRun]()
         if state in ("done", "cancelled"):
             for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
                 runs += sorted(
@@ -207,7 +207,7 @@ class AsyncJobs:
             await storage.sleep(pause_s)
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
 
-    async def _was_abandoned(self, run: RunRecord) -> bool:
+    async def _was_abandoned(self, run: StoredRun) -> bool:
         """Whether the owner's lease has ended, and the transactions that it may have fenced."""
         assert run.owner is not None
         if run.single_attempt:
@@ -228,7 +228,7 @@ class AsyncJobs:
         Raises UsageError if there is no such open run.
         """
         storage, id, asked = self._storage, id_text(id), False
-        run: RunRecord | None = await self._open_run(name, id, undecided_ok=True)
+        run: StoredRun | None = await self._open_run(name, id, undecided_ok=True)
         try:
             while run is not None and not run.finished:
                 try:
@@ -349,7 +349,7 @@ class AsyncJobs:
                 return about
         raise _unknown(name)
 
-    async def _open_run(self, name: str, id: str, *, undecided_ok: bool = False) -> RunRecord:
+    async def _open_run(self, name: str, id: str, *, undecided_ok: bool = False) -> StoredRun:
         """``undecided_ok``: do not wait until it is decided whether the store has lost writes."""
         storage = self._storage
         if undecided_ok:
@@ -363,7 +363,7 @@ class AsyncJobs:
         return run
 
 
-def _step_without_result(run: RunRecord, name: str | None) -> Step | None:
+def _step_without_result(run: StoredRun, name: str | None) -> Step | None:
     """The step of a stopped run whose result an operator is supplying."""
     if run.owner is not None or run.state == "ready" or (name is None and run.current.open_step() is not None):
         return None

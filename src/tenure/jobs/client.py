@@ -16,7 +16,7 @@ from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.codec import NewerFormat, encode
 from tenure.jobs.definition import YEARS_MS, Definition, seconds
 from tenure.jobs.executor import LEASE_WAIT_S, attempt, holding, why_not
-from tenure.jobs.records import Owner, Registration, RunRecord
+from tenure.jobs.records import Owner, Registration, StoredRun
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, run_lease_name, slot
 from tenure.jobs.values import RunId, id_text, pack
@@ -49,12 +49,12 @@ class Caller:
 
 def new_run(
     storage: JobStorage, name: str, id: RunId, args: Sequence[object], at: datetime | None, delay: Seconds | None
-) -> RunRecord:
+) -> StoredRun:
     """The record for a submission, which any version of the job may execute. Raises UsageError for a bad argument."""
     text = id_text(id)
     if len(text) > ID_MAX_CHARACTERS:
         raise UsageError(f"the id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
-    run = RunRecord(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
+    run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
     run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
     if at is not None and delay is not None:
         raise UsageError("at and delay were both passed", "pass only one of them")
@@ -73,7 +73,7 @@ def not_submittable(name: str) -> UsageError:
     return UsageError(f"{name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now")
 
 
-async def add_run(storage: JobStorage, run: RunRecord) -> bool:
+async def add_run(storage: JobStorage, run: StoredRun) -> bool:
     """Returns False if the run's id is taken. Raises Unavailable if there is no room for a new run."""
     try:
         await storage.check_room(2 * len(encode(run)))
@@ -97,7 +97,7 @@ class Client:
 
     async def _new_run(
         self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
-    ) -> RunRecord:
+    ) -> StoredRun:
         job, storage = self._job, self._storage
         if job.single_attempt:
             raise not_submittable(job.name)
@@ -119,7 +119,7 @@ class Client:
     ) -> bool:
         return await self._create(await self._new_run(id, args, at, delay))
 
-    async def _create(self, run: RunRecord) -> bool:
+    async def _create(self, run: StoredRun) -> bool:
         if self._expects_duplicates and await status.read_run(self._storage, run.job, run.id) is not None:
             return False
         created = await add_run(self._storage, run)

@@ -19,7 +19,7 @@ from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import ending_children
 from tenure.electors.callables import check_returned
-from tenure.jobs.records import Registration, RunRecord
+from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage, job_name
 from tenure.jobs.times import CatchUp, Plan, zone_of
@@ -269,9 +269,9 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
-    def new_run(self, id: str) -> RunRecord:
+    def new_run(self, id: str) -> StoredRun:
         storage = self.storage
-        return RunRecord(
+        return StoredRun(
             id,
             storage.new_id(),
             round(storage.earliest(), 6),

@@ -16,7 +16,7 @@ from tenure.jobs.attempt.loops import Loop
 from tenure.jobs.attempt.supervisor import AttemptSupervisor, supervising
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import Cursor, Owner, RunRecord
+from tenure.jobs.records import Cursor, Owner, StoredRun
 from tenure.jobs.storage import JobStorage, is_queued, run_lease_name, slot
 from tenure.jobs.times import run_id
 
@@ -88,7 +88,7 @@ async def work_on(
         return Disposition("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
-async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced: bool = False) -> Disposition | None:
+async def why_not(job: Definition, worker: Worker, run: StoredRun, *, announced: bool = False) -> Disposition | None:
     """Return None if this worker may claim the run. The caller must not be executing it already."""
     due, owner = states.ready_at(run), run.owner
     if due is None:
@@ -107,11 +107,11 @@ async def why_not(job: Definition, worker: Worker, run: RunRecord, *, announced:
     return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
 
-def _is_paused(job: Definition, run: RunRecord) -> bool:
+def _is_paused(job: Definition, run: StoredRun) -> bool:
     return job.storage.control(job.name).holds_back(job.version, run.bypassed_pause)
 
 
-async def _verify_origin(job: Definition, run: RunRecord) -> Disposition | None:
+async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
     """A worker that freezes just before it creates a run can bring back one that has long been finished and deleted. Discard that.
 
     A sweep deletes an item's run only after its loop's, and never deletes the newest scheduled run.
@@ -132,7 +132,7 @@ async def _verify_origin(job: Definition, run: RunRecord) -> Disposition | None:
     return Disposition("taken")
 
 
-async def attempt(job: Definition, worker: Worker, run: RunRecord, resources: Sequence[AnyLease]) -> Disposition:
+async def attempt(job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease]) -> Disposition:
     """Claim a run that ``why_not`` has passed, and take it as far as it goes."""
     storage, name = job.storage, run_lease_name(job.name, run.id)
     await storage.refresh_controls(worker.controls_age_s)
@@ -214,11 +214,11 @@ async def _execute(supervisor: AttemptSupervisor, lost_attempt: bool, took_over:
     return await supervisor.call(run.current, job_function(lost=lost))
 
 
-def _is_loop(job: Definition, run: RunRecord) -> bool:
+def _is_loop(job: Definition, run: StoredRun) -> bool:
     return job.each is not None and run.parent is None
 
 
-def _refusal(job: Definition, run: RunRecord) -> str | None:
+def _refusal(job: Definition, run: StoredRun) -> str | None:
     """Why this release must not call its function for the run at all."""
     if run.copied:
         return COPIED

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, get_args
 
 from tenure.jobs import states
-from tenure.jobs.records import RunRecord
+from tenure.jobs.records import StoredRun
 from tenure.jobs.status import JobStatus, moment
 from tenure.jobs.times import run_id
 
@@ -59,7 +59,7 @@ class Diagnosis(NamedTuple):
     since: float
     message: str
     affected: int = 1
-    run: RunRecord | None = None
+    run: StoredRun | None = None
 
 
 def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
@@ -87,7 +87,7 @@ def longest_run_s(job: JobStatus) -> float | None:
     return max((run.took for run in job.history.runs if run.state == "done" and run.took is not None), default=None)
 
 
-def _runs(runs: Sequence[RunRecord], singular: str, plural: str) -> str:
+def _runs(runs: Sequence[StoredRun], singular: str, plural: str) -> str:
     return f"Run {runs[0].id} {singular}" if len(runs) == 1 else f"{len(runs)} runs {plural}, such as {runs[0].id}"
 
 
@@ -106,7 +106,7 @@ def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
 
 
-def _unpaused(job: JobStatus) -> list[RunRecord]:
+def _unpaused(job: JobStatus) -> list[StoredRun]:
     """The runs that a worker should pick up when they are due."""
     return [
         run
@@ -117,7 +117,7 @@ def _unpaused(job: JobStatus) -> list[RunRecord]:
     ]
 
 
-def _ready_since(job: JobStatus, run: RunRecord) -> float:
+def _ready_since(job: JobStatus, run: StoredRun) -> float:
     resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
     return max(run.wake_at or 0.0, run.updated, resumed_ms / 1000)
 
@@ -229,7 +229,7 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("too_long", since, message, len(runs), runs[0])
 
 
-def _progress_at(run: RunRecord) -> float:
+def _progress_at(run: StoredRun) -> float:
     """Of concurrent items, the one that has been stuck for the longest time counts."""
     items = [max(work.progress_at, run.attempt_began or 0.0) for work in run.work if work.progress_at is not None]
     return min([run.updated, *items])

@@ -143,7 +143,7 @@ class Failure(Part):
 
 
 @dataclass
-class RunRecord(Stored):
+class StoredRun(Stored):
     """A run, from its submission until the end of its retention. Every write expects the previous version.
 
     Attributes:
@@ -197,7 +197,7 @@ class RunRecord(Stored):
     traceback: str | None = None
     work: list[Work] = field(default_factory=lambda: [Work()])
     after: Item | None = None
-    split: RunRecord | None = None
+    split: StoredRun | None = None
     misses: int = 0
     items: int = 0
     items_split: int = 0
@@ -237,7 +237,7 @@ class Entry(Stored):
         claimed_by: set once a worker has been executing the run for a while.
     """
 
-    run: RunRecord
+    run: StoredRun
     claimed_by: Owner | None = None
     key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
-from tenure.jobs.records import Failure, Owner, RunRecord, State, Summary, Work, error_text
+from tenure.jobs.records import Failure, Owner, State, StoredRun, Summary, Work, error_text
 from tenure.jobs.values import Item, item_text
 
 Event = Literal[
@@ -98,14 +98,14 @@ class Transition:
 # Questions.
 
 
-def ready_at(run: RunRecord) -> float | None:
+def ready_at(run: StoredRun) -> float | None:
     """From when on a worker may claim the run once it has no owner. None: not until somebody intervenes."""
     if run.finished or run.state == "failed":
         return None
     return 0.0 if run.state in ("ready", "running") or run.owner is not None else run.wake_at
 
 
-def is_exhausted(run: RunRecord, retry: RetryPolicy) -> bool:
+def is_exhausted(run: StoredRun, retry: RetryPolicy) -> bool:
     return run.current.attempts >= (1 if run.single_attempt else retry.max_attempts)
 
 
@@ -113,13 +113,13 @@ def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
     return abs(now - sent) < key_ttl * KEY_TRUSTED
 
 
-def position(run: RunRecord) -> Item | None:
+def position(run: StoredRun) -> Item | None:
     """The highest item that a loop has begun."""
     items: list[Any] = [each for each in (run.after, run.work[-1].item) if each is not None]
     return max(items, default=None)
 
 
-def item_id(run: RunRecord, item: Item) -> str:
+def item_id(run: StoredRun, item: Item) -> str:
     """The id of the run that this item gets if it is split off."""
     return f"{run.id}:{item_text(item)}"
 
@@ -127,7 +127,7 @@ def item_id(run: RunRecord, item: Item) -> str:
 # What a submitter does.
 
 
-def delay(run: RunRecord, until: float) -> None:
+def delay(run: StoredRun, until: float) -> None:
     """Let a new run begin no earlier than this."""
     run.state, run.wake_at = "scheduled", until
 
@@ -135,7 +135,7 @@ def delay(run: RunRecord, until: float) -> None:
 # What a worker does.
 
 
-def claimed(run: RunRecord, owner: Owner, node_id: str | None, version: int, counts: bool) -> Transition:
+def claimed(run: StoredRun, owner: Owner, node_id: str | None, version: int, counts: bool) -> Transition:
     """An attempt counts before it begins, so that a run which kills its worker fails in the end.
 
     A run in doubt keeps its state while it repeats its lookup, so that an operator can still resolve it.
@@ -156,7 +156,7 @@ def completed_late() -> Transition:
 
 
 def attempt_failed(
-    run: RunRecord,
+    run: StoredRun,
     error: str,
     now: float,
     retry: RetryPolicy,
@@ -174,7 +174,7 @@ def attempt_failed(
     return Transition("attempt_failed", state, attempts, error, wake_at, failure=True, traceback=traceback)
 
 
-def attempt_lost(run: RunRecord, error: str, now: float, retry: RetryPolicy, random: float) -> Transition:
+def attempt_lost(run: StoredRun, error: str, now: float, retry: RetryPolicy, random: float) -> Transition:
     """The same for an attempt whose worker was lost. Its failure was noted when the run was taken over."""
     return replace(attempt_failed(run, error, now, retry, random), failure=False)
 
@@ -184,49 +184,49 @@ def throttled(failed: Transition, until: float) -> Transition:
     return Transition("attempt_failed", "waiting", None, failed.error, until, failure=True, traceback=failed.traceback)
 
 
-def rejected(run: RunRecord, error: str, traceback: str | None = None) -> Transition:
+def rejected(run: StoredRun, error: str, traceback: str | None = None) -> Transition:
     """Another attempt cannot help, because the job's code, its configuration or its data has to change first."""
     return Transition("rejected", "failed", run.current.attempts, error, failure=True, traceback=traceback)
 
 
-def doubted(run: RunRecord, error: str, lookup_at: float | None = None) -> Transition:
+def doubted(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
     """A call may or may not have taken effect, and it is not safe to repeat it."""
     return Transition("doubted", "in_doubt", _not_counted(run), error, lookup_at)
 
 
-def postponed(run: RunRecord, reason: str, until: float) -> Transition:
+def postponed(run: StoredRun, reason: str, until: float) -> Transition:
     return Transition("postponed", "waiting", _not_counted(run), reason, until)
 
 
-def handed_back(run: RunRecord, behind: float | None = None) -> Transition:
+def handed_back(run: StoredRun, behind: float | None = None) -> Transition:
     """A loop stops between two items. It keeps its place in the queue, or goes behind what is due at the time ``behind``."""
     return Transition("handed_back", "ready", _not_counted(run), wake_at=behind)
 
 
-def abandoned(run: RunRecord) -> Transition:
+def abandoned(run: StoredRun) -> Transition:
     """The worker could not save how its attempt ended, and gives up its claim. The attempt counts."""
     return Transition(
         "abandoned", "ready", run.current.attempts, "its attempt was interrupted, or could not be saved", failure=True
     )
 
 
-def _not_counted(run: RunRecord) -> int:
+def _not_counted(run: StoredRun) -> int:
     return max(0, run.current.attempts - 1)
 
 
 # What anybody may do to a run that has no live owner.
 
 
-def resolved(run: RunRecord) -> Transition:
+def resolved(run: StoredRun) -> Transition:
     """The outcome of an open call has become known."""
     return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
 
 
-def retried(run: RunRecord, version: int | None = None) -> Transition:
+def retried(run: StoredRun, version: int | None = None) -> Transition:
     return Transition("retried", "ready", 0, run.error, version=version)
 
 
-def requeued(run: RunRecord) -> Transition:
+def requeued(run: StoredRun) -> Transition:
     """Nothing changes but its queue entry, because it will be due soon."""
     return Transition("requeued", run.state, run.current.attempts, run.error, run.wake_at)
 
@@ -239,7 +239,7 @@ def cancelled() -> Transition:
 # Applying.
 
 
-def apply(run: RunRecord, transition: Transition, now: float) -> None:
+def apply(run: StoredRun, transition: Transition, now: float) -> None:
     """Change the run in memory. Raises ValueError if the event cannot happen in its state."""
     # The work is replaced, because a call in progress may still refer to it.
     event, work = transition.event, replace(run.current)
@@ -265,14 +265,14 @@ def apply(run: RunRecord, transition: Transition, now: float) -> None:
         _finish(run, now)
 
 
-def _note_failure(run: RunRecord, failure: Failure) -> None:
+def _note_failure(run: StoredRun, failure: Failure) -> None:
     failures = [*run.failures, failure][-FAILURES_KEPT:]
     while len(failures) > 1 and sum(len(ascii(each.error)) for each in failures) > FAILURES_MAX_BYTES:
         del failures[0]
     run.failures, run.failing_since = failures, run.failing_since or failure.at
 
 
-def _forgive(run: RunRecord) -> None:
+def _forgive(run: StoredRun) -> None:
     """By retrying, an operator accepts what made the run fail."""
     run.failing_since, run.copied = None, run.copied and run.state != "failed"
     if run.after is None and run.current.item is None and not run.current.steps:
@@ -280,7 +280,7 @@ def _forgive(run: RunRecord) -> None:
     run.work = [replace(work, attempts=0) for work in run.work]
 
 
-def _finish(run: RunRecord, now: float) -> None:
+def _finish(run: StoredRun, now: float) -> None:
     """Keep only what prevents the id from running again, and what people want to see."""
     run.steps_done = [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT]
     works = [*run.work, *(run.split.work if run.split else ())]
@@ -289,7 +289,7 @@ def _finish(run: RunRecord, now: float) -> None:
     run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
 
 
-def summary(run: RunRecord) -> Summary:
+def summary(run: StoredRun) -> Summary:
     """A finished run's line in its job's history."""
     assert run.ended is not None
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
@@ -310,7 +310,7 @@ def summary(run: RunRecord) -> Summary:
     )
 
 
-def without_owner(run: RunRecord) -> RunRecord:
+def without_owner(run: StoredRun) -> StoredRun:
     """How people see a run whose worker has died, until another worker takes over."""
     return replace(run, state="ready" if run.state == "running" else run.state, owner=None)
 
@@ -318,16 +318,16 @@ def without_owner(run: RunRecord) -> RunRecord:
 # Progress within an attempt. The next write saves it.
 
 
-def step_done(run: RunRecord) -> None:
+def step_done(run: StoredRun) -> None:
     run.current.attempts, run.state, run.failing_since = 1, "running", None
 
 
-def call_begins(run: RunRecord) -> None:
+def call_begins(run: StoredRun) -> None:
     """A run in doubt has found that it may call again."""
     run.state = "running"
 
 
-def progressed(run: RunRecord, before: Work, work: Work, private: RunRecord) -> bool:
+def progressed(run: StoredRun, before: Work, work: Work, private: StoredRun) -> bool:
     """Take over what a call has done on its private copy of the run. Returns False if ``before`` is not part of the run."""
     if not any(each is before for each in run.work):
         return False
@@ -339,24 +339,24 @@ def progressed(run: RunRecord, before: Work, work: Work, private: RunRecord) -> 
     return True
 
 
-def item_begins(run: RunRecord, item: Item, progress_at: float | None) -> Work:
+def item_begins(run: StoredRun, item: Item, progress_at: float | None) -> Work:
     work = Work(item, attempts=1, attempt=1, progress_at=progress_at)
     run.work = [*(each for each in run.work if each.item is not None), work]
     return work
 
 
-def item_resumes(run: RunRecord, before: Work) -> Work:
+def item_resumes(run: StoredRun, before: Work) -> Work:
     """Count an attempt for an item that an earlier attempt has left in progress. ``claimed`` counts only the first of them."""
     work = replace(before, attempts=before.attempts + 1, attempt=before.attempt + 1)
     run.work = [work if each is before else each for each in run.work]
     return work
 
 
-def item_ends(run: RunRecord, work: Work, unfinished: Transition | None, now: float) -> None:
+def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: float) -> None:
     """Move the loop's cursor. An item that did not finish is split off into its own run, with the same idempotency keys."""
     item: Any = work.item
     if unfinished is not None:
-        split = RunRecord(
+        split = StoredRun(
             item_id(run, item),
             run.instance,
             now,
@@ -387,7 +387,7 @@ def item_ends(run: RunRecord, work: Work, unfinished: Transition | None, now: fl
 # Possible losses of writes.
 
 
-def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
+def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
     """Mark a run that was open or due when the store may have lost writes. A later loss does not move the mark."""
     for loss in losses:
         existed = 0 < (run.first_revision or run.revision) < loss.first_version
@@ -408,7 +408,7 @@ def mark_suspect(run: RunRecord, losses: Iterable[Loss]) -> None:
         run.checked_until, run.copied = loss.until, run.copied or loss.copy
 
 
-def clear_suspect(run: RunRecord) -> None:
+def clear_suspect(run: StoredRun) -> None:
     """An operator has checked that the lost writes hide no call of this run."""
     run.suspect_since, run.copied = None, False
     for step in (step for work in run.work for step in work.steps.values()):

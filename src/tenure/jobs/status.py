@@ -23,9 +23,9 @@ from tenure.jobs.records import (
     Kind,
     Owner,
     Registration,
-    RunRecord,
     SkipReason,
     State,
+    StoredRun,
     WorkerRecord,
 )
 from tenure.jobs.storage import JobStorage, Problems, is_worker_lease, name_slot, slot
@@ -172,7 +172,7 @@ class JobStatus:
     control: Control = field(default_factory=Control)
     cursor: Cursor = field(default_factory=Cursor)
     history: JobHistory = field(default_factory=JobHistory)
-    open: list[RunRecord] = field(default_factory=list)
+    open: list[StoredRun] = field(default_factory=list)
     workers: list[WorkerRecord] = field(default_factory=list)
     saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
@@ -254,12 +254,12 @@ async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
 
 async def read_open_runs(
     storage: JobStorage, job: str = "", problems: Problems | None = None
-) -> dict[str, list[RunRecord]]:
+) -> dict[str, list[StoredRun]]:
     """The open runs by job, oldest first."""
-    found: defaultdict[str, dict[str, RunRecord]] = defaultdict(dict)
+    found: defaultdict[str, dict[str, StoredRun]] = defaultdict(dict)
     counts: Counter[tuple[str, str]] = Counter()
     for entry in sorted(await storage.open_entries(job, problems), key=_age):
-        run: RunRecord | None = entry.run
+        run: StoredRun | None = entry.run
         name, id = entry.run.job, entry.run.id
         counts[name, entry.run.state] += entry.claimed_by is None
         if entry.claimed_by is not None or id in found[name] or counts[name, entry.run.state] <= RECORDS_READ:
@@ -274,7 +274,7 @@ async def read_open_runs(
         else:
             found[name][id] = run
     runs = await _as_workers_see(storage, [run for of_job in found.values() for run in of_job.values()])
-    by_job: dict[str, list[RunRecord]] = {}
+    by_job: dict[str, list[StoredRun]] = {}
     for run in sorted(runs, key=lambda run: (run.created, run.id)):
         by_job.setdefault(run.job, []).append(run)
     return by_job
@@ -284,7 +284,7 @@ def _age(entry: Entry) -> float:
     return entry.run.wake_at or entry.run.created
 
 
-async def _as_workers_see(storage: JobStorage, runs: list[RunRecord]) -> list[RunRecord]:
+async def _as_workers_see(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
     """Show what is only written when a worker next claims a run: that it is suspect, and that its owner has died."""
     if read := [run for run in runs if run.revision and not run.finished]:
         # While a grace period lasts, it is not decided yet whether writes were lost.
@@ -314,7 +314,7 @@ def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:
     return Doubt(step, key, call.token, call.node_id, moment(call.sent), job, id)
 
 
-def open_call(run: RunRecord) -> Doubt | None:
+def open_call(run: StoredRun) -> Doubt | None:
     """The newest call of the run whose outcome is unknown."""
     found = run.current.open_step()
     return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
@@ -324,7 +324,7 @@ def duplicate_call(duplicate: Duplicate) -> Doubt:
     return _doubt(duplicate.job, duplicate.id, duplicate.step, duplicate.key, duplicate.call)
 
 
-def run_state(run: RunRecord) -> RunState:
+def run_state(run: StoredRun) -> RunState:
     return RunState(
         run.job,
         run.id,
@@ -341,7 +341,7 @@ def run_state(run: RunRecord) -> RunState:
     )
 
 
-async def read_record(storage: JobStorage, job: str, id: str) -> RunRecord | None:
+async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | None:
     """The record of one run. It is shown as ready if its worker has died."""
     run = await storage.peek(job, slot(id))
     if run is not None and run.state == "cancelled":
@@ -349,7 +349,7 @@ async def read_record(storage: JobStorage, job: str, id: str) -> RunRecord | Non
     return run and (await _as_workers_see(storage, [run]))[0]
 
 
-async def _apply_late_results(storage: JobStorage, run: RunRecord) -> None:
+async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
     """A call that was in progress when its run was cancelled may have reported its outcome since."""
     for work in run.work:
         if (found := work.open_step()) is not None:

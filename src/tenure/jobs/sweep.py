@@ -10,7 +10,7 @@ from tenure.core.errors import VersionConflictError
 from tenure.jobs import states
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Cursor, Entry, RunRecord, Swept
+from tenure.jobs.records import HISTORY_LENGTH, Cursor, Entry, StoredRun, Swept
 from tenure.jobs.storage import PENDING_S, SOON_S, JobStorage, slot
 
 SWEEPS_PER_RETENTION: Final = 24
@@ -83,7 +83,7 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
     found = await _survey(job, storage, before)
     loops = set(found.loops)
 
-    async def delete(unwanted: tuple[RunRecord, bool]) -> None:
+    async def delete(unwanted: tuple[StoredRun, bool]) -> None:
         run, archives = unwanted
         unsettled = run.items_split and (run.instance in found.open_instances or (run.ended or 0) > began - SETTLED_S)
         if job.stopping.is_set() or unsettled or (run.parent is not None and run.instance in loops):
@@ -116,7 +116,7 @@ class _Survey(NamedTuple):
         entries: the ids of the open runs, by the keys of their entries.
     """
 
-    unwanted: list[tuple[RunRecord, bool]]
+    unwanted: list[tuple[StoredRun, bool]]
     loops: set[str]
     open_instances: set[str]
     entries: dict[str, str]
@@ -124,8 +124,8 @@ class _Survey(NamedTuple):
 
 async def _survey(job: Definition, storage: JobStorage, before: float) -> _Survey:
     found = _Survey([], set(), set(), {})
-    scheduled: list[RunRecord] = []
-    recent: list[RunRecord] = []
+    scheduled: list[StoredRun] = []
+    recent: list[StoredRun] = []
     # Read first, so that the cursor has certainly passed the runs that are deleted.
     cursor = await storage.read(Cursor, job.name) or Cursor()
     async for run in storage.runs(job.name):
@@ -148,7 +148,7 @@ async def _survey(job: Definition, storage: JobStorage, before: float) -> _Surve
     return found
 
 
-def _without_failures(runs: list[RunRecord], before: float) -> list[RunRecord]:
+def _without_failures(runs: list[StoredRun], before: float) -> list[StoredRun]:
     """Leave out the runs that people need in order to see a failure. ``runs`` is sorted, oldest first."""
     first: dict[tuple[str, float], str] = {}
     for run in runs:

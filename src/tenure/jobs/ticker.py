@@ -20,7 +20,7 @@ from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, why_not
-from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, RunRecord, Skip, SkipReason
+from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import Plan, ms_of, run_id
 
@@ -162,7 +162,7 @@ def _is_held_back(job: Definition) -> bool:
     return job.storage.control(job.name).holds_back(job.version)
 
 
-async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, RunRecord | None]:
+async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:
     """Return the cursor as it was read, with the next run. If there is none, the cursor has been moved past the skipped times."""
     while True:
         cursor, decision, run = await _decide(job, waiting_since_ms)
@@ -173,7 +173,7 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, RunReco
             return cursor, run
 
 
-async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, RunRecord | None]:
+async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, StoredRun | None]:
     storage, plan = job.storage, job.plan
     assert plan is not None
     found = await storage.read(Cursor, job.name)
@@ -238,7 +238,7 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
     return (None if created else await why_not(job, worker, found)) or await attempt(job, worker, found, resources)
 
 
-async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: RunRecord | None) -> bool:
+async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: StoredRun | None) -> bool:
     """Move the cursor. Returns False if another worker has changed it."""
     assert job.plan is not None
     for skip in decision.skipped:

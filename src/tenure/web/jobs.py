@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from tenure.jobs import health
-from tenure.jobs.records import HISTORY_LENGTH, Failure, RunRecord, Summary
+from tenure.jobs.records import HISTORY_LENGTH, Failure, StoredRun, Summary
 from tenure.jobs.status import JobStatus
 from tenure.jobs.values import item_text
 
@@ -56,11 +56,11 @@ class RunView:
         return None if self.began is None or self.ended is None else max(0.0, self.ended - self.began)
 
 
-def shown_state(run: RunRecord) -> str:
+def shown_state(run: StoredRun) -> str:
     return "retrying" if run.state == "waiting" and run.failing_since is not None else run.state
 
 
-def from_record(run: RunRecord, now: float) -> RunView:
+def from_record(run: StoredRun, now: float) -> RunView:
     steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.steps_done]
     for name, step in run.current.steps.items():
         steps.append({"name": name, "done": step.done})

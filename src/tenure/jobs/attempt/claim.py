@@ -17,7 +17,7 @@ from tenure.jobs import states
 from tenure.jobs.attempt.views import ViewState, verify_lease
 from tenure.jobs.definition import Definition
 from tenure.jobs.errors import NonRetryableError
-from tenure.jobs.records import Owner, RunRecord
+from tenure.jobs.records import Owner, StoredRun
 from tenure.jobs.states import Transition
 from tenure.jobs.storage import JobStorage, run_lease_name, slot
 
@@ -114,7 +114,7 @@ class Claim:
     """
 
     def __init__(
-        self, job: Definition, worker: Worker, run: RunRecord, resources: Sequence[AnyLease], run_lease: AnyLease | None
+        self, job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease], run_lease: AnyLease | None
     ) -> None:
         self.job, self.storage, self.worker, self.run, self.resources = job, job.storage, worker, run, resources
         self.worker_lease = worker.lease

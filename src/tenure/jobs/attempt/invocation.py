@@ -22,7 +22,7 @@ from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, check
 from tenure.jobs.attempt.views import AsyncLeaseView, LeaseView, Viewed, ViewedResource, ViewState
 from tenure.jobs.definition import NeverRan
 from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.records import RunRecord, Work, describe, traceback_of
+from tenure.jobs.records import StoredRun, Work, describe, traceback_of
 
 # Besides a step's result, the record needs room for its intents, an error, a traceback and the failed attempts.
 SPARE_BYTES: Final = 12_288
@@ -67,7 +67,7 @@ class Invocation:
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
 
-    def _run_with(self, work: Work) -> RunRecord:
+    def _run_with(self, work: Work) -> StoredRun:
         run = copy.copy(self.claim.run)
         run.work, run.split = [work], None
         return run
@@ -146,7 +146,7 @@ class Invocation:
             return self.rejection(str(error))
         return self._failure(self.run, error)
 
-    def _failure(self, run: RunRecord, error: BaseException) -> EndAttempt:
+    def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
         storage, text, traceback = self.storage, describe(error), traceback_of(error)
         if isinstance(error, NonRetryableError):
             return EndAttempt(states.rejected(run, text, traceback), error)

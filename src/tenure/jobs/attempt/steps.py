@@ -22,7 +22,7 @@ from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.codec import encode
 from tenure.jobs.definition import REMOVED, NeverRan, seconds
 from tenure.jobs.errors import NotDone
-from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, RunRecord, Step, describe
+from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.values import item_key, pack, unpack
@@ -41,7 +41,7 @@ LOOKUP_AGAIN_MIN_S: Final = 1.0
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
 
-def key_of(run: RunRecord, step: str, new_keys: int) -> str:
+def key_of(run: StoredRun, step: str, new_keys: int) -> str:
     """A step's idempotency key. It depends on no attempt, worker or version."""
     parts = [run.job, run.parent or run.id, item_key(run.current.item), step, new_keys]
     return str(uuid.uuid5(_KEY_SPACE, dumps(parts)))
@@ -411,6 +411,6 @@ async def _list_duplicate(storage: JobStorage, call: Duplicate) -> None:
     log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
 
 
-def unreached(run: RunRecord, name: str) -> EndAttempt:
+def unreached(run: StoredRun, name: str) -> EndAttempt:
     why = f"step {name!r} may or may not have happened, and the function no longer reaches it"
     return EndAttempt(states.doubted(run, why))

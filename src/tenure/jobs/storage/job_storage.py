@@ -30,7 +30,7 @@ from tenure.jobs.records import (
     Owner,
     Registration,
     Resolution,
-    RunRecord,
+    StoredRun,
     Summary,
     Swept,
     WorkerRecord,
@@ -110,14 +110,14 @@ class JobStorage(Access):
 
     # Runs.
 
-    async def peek(self, job: str, run_slot: str) -> RunRecord | None:
+    async def peek(self, job: str, run_slot: str) -> StoredRun | None:
         """Read a run in order to show it."""
-        run = await self._read(RunRecord, f"job/run/{job}/{run_slot}")
+        run = await self._read(StoredRun, f"job/run/{job}/{run_slot}")
         if run is not None:
             run.job = job
         return run
 
-    async def load(self, job: str, run_slot: str) -> RunRecord | None:
+    async def load(self, job: str, run_slot: str) -> StoredRun | None:
         """Read a run in order to change it. Raises Unavailable while it is undecided whether the store has lost writes."""
         run = await self.peek(job, run_slot)
         if run is not None and not run.finished:
@@ -125,7 +125,7 @@ class JobStorage(Access):
             states.mark_suspect(run, await self.losses())
         return run
 
-    async def create(self, run: RunRecord, *, notify: bool = True, persist: Persistence | None = None) -> bool:
+    async def create(self, run: StoredRun, *, notify: bool = True, persist: Persistence | None = None) -> bool:
         """Add a run. Returns False if its id is taken. With ``run.revision``, it replaces that version of a finished run."""
         archives = self.backend.limits_records and not run.unverified
         try:
@@ -140,7 +140,7 @@ class JobStorage(Access):
             await self.announce(run)
         return True
 
-    async def save(self, run: RunRecord, persist: Persistence | None = None, message: Message | None = None) -> None:
+    async def save(self, run: StoredRun, persist: Persistence | None = None, message: Message | None = None) -> None:
         """Write a run. Raises VersionConflictError if somebody else has written it since it was read."""
         run.updated = round(self.now(), 3)
         await self._save(f"job/run/{run.job}/{slot(run.id)}", run, self._carried(message), persist)
@@ -148,7 +148,7 @@ class JobStorage(Access):
 
     async def apply(
         self,
-        run: RunRecord,
+        run: StoredRun,
         transition: states.Transition,
         persist: Persistence | None = None,
         cause: BaseException | None = None,
@@ -171,7 +171,7 @@ class JobStorage(Access):
             with contextlib.suppress(CoordinationError):
                 await self._delete(entry)
 
-    def report(self, run: RunRecord, event: states.Event, cause: BaseException | None = None) -> None:
+    def report(self, run: StoredRun, event: states.Event, cause: BaseException | None = None) -> None:
         """Log a transition that has been saved, and note a finished run for the history."""
         job, id, attempts = run.job, run.id, run.current.attempts
         self.note_for_history(run)
@@ -188,22 +188,22 @@ class JobStorage(Access):
         elif run.state == "cancelled":
             log.info("job.cancelled name=%s id=%s", job, id)
 
-    def note_for_history(self, run: RunRecord) -> None:
+    def note_for_history(self, run: StoredRun) -> None:
         """If the run has finished, the next ``record_history`` adds it, unless the history has it already."""
         if run.finished and run.parent is None:
             self.shared.unrecorded[run.job].append(states.summary(run))
 
-    async def discard(self, run: RunRecord) -> bool:
+    async def discard(self, run: StoredRun) -> bool:
         """Delete a run and its entry, unless the run has changed since it was read."""
         deleted = await self._delete(f"job/run/{run.job}/{slot(run.id)}", run.revision)
         if deleted and run.entry is not None:
             await self._delete(run.entry)
         return deleted
 
-    async def runs(self, job: str) -> AsyncIterator[RunRecord]:
+    async def runs(self, job: str) -> AsyncIterator[StoredRun]:
         """All of a job's runs, open or finished. This costs as much as its retention holds."""
         async for page, _ in self._raw_pages(f"job/run/{job}/"):
-            for run in readable(RunRecord, page).values():
+            for run in readable(StoredRun, page).values():
                 run.job = job
                 yield run
 
@@ -228,7 +228,7 @@ class JobStorage(Access):
 
     # Entries.
 
-    async def _enqueue(self, run: RunRecord, notify: bool, persist: Persistence | None) -> None:
+    async def _enqueue(self, run: StoredRun, notify: bool, persist: Persistence | None) -> None:
         began, now = self.monotonic(), self.now()
         due = states.ready_at(run)
         name = f"{round(max(0.0, run.wake_at or run.created) * 1e6):017d}.{run.revision}.{self.new_id()}"
@@ -252,7 +252,7 @@ class JobStorage(Access):
             while not await self.write_entry(run, persist, await self._get(run.entry)):
                 pass
 
-    async def write_entry(self, run: RunRecord, persist: Persistence | None = None, old: Record | None = None) -> bool:
+    async def write_entry(self, run: StoredRun, persist: Persistence | None = None, old: Record | None = None) -> bool:
         """Write the entry that the run names. Returns False if it exists and is not ``old``."""
         assert run.entry is not None
         work = [
@@ -262,7 +262,7 @@ class JobStorage(Access):
         copy = replace(run, entry=None, args=[], work=work, split=None, traceback=None, failures=run.failures[-1:])
         return await self._try_save(run.entry, Entry(copy, revision=old.version if old else 0), persist=persist)
 
-    async def announce(self, run: RunRecord) -> None:
+    async def announce(self, run: StoredRun) -> None:
         """Notify the workers of a run that was created without a notification."""
         if (message := ready_message(run)) is not None:
             await self.notify(message)
@@ -273,7 +273,7 @@ class JobStorage(Access):
             entry.claimed_by = owner
             await self._try_save(entry_key, entry)
 
-    async def drop_entry(self, key: str, run: RunRecord | None, *, watch: bool = True) -> bool:
+    async def drop_entry(self, key: str, run: StoredRun | None, *, watch: bool = True) -> bool:
         """Delete an entry that its run does not name. Returns False if a write that names it may still arrive.
 
         ``run`` must have been read after the entry was seen. The entry's age depends on its writer's clock, so with ``watch`` this
@@ -338,14 +338,14 @@ class JobStorage(Access):
         found = await self._get(key)
         return _unpack(key, found.value).get(digest) if found else None
 
-    async def withdraw_if_archived(self, run: RunRecord) -> bool:
+    async def withdraw_if_archived(self, run: StoredRun) -> bool:
         """Delete a new run if its id has run before. Returns whether it has."""
         if run.parent is not None or await self.archived(run.job, run.id) is None:
             return False
         await self.discard(run)
         return True
 
-    async def archive(self, run: RunRecord) -> None:
+    async def archive(self, run: StoredRun) -> None:
         key, digest = keys.bucket(run.job, run.id)
         added = {digest: (math.ceil(run.ended or 0), run.state == "cancelled")}
         while True:
@@ -372,17 +372,17 @@ class JobStorage(Access):
 
     # Resolutions and duplicates.
 
-    async def resolution(self, run: RunRecord, key: str, token: int) -> Resolution | None:
+    async def resolution(self, run: StoredRun, key: str, token: int) -> Resolution | None:
         return await self._read(Resolution, keys.resolution_key(run, key, token))
 
-    async def resolve(self, run: RunRecord, key: str, token: int, resolution: Resolution) -> Resolution:
+    async def resolve(self, run: StoredRun, key: str, token: int, resolution: Resolution) -> Resolution:
         """Record how a call ended, and return the resolution that stands."""
         while not await self._try_save(keys.resolution_key(run, key, token), replace(resolution, revision=0)):
             if (first := await self.resolution(run, key, token)) is not None:
                 return first
         return resolution
 
-    async def is_resolved(self, run: RunRecord) -> bool:
+    async def is_resolved(self, run: StoredRun) -> bool:
         """Whether a resolution is waiting to be applied to this run."""
         steps = run.current.steps.values()
         return any([await self.resolution(run, step.key, each.token) for step in steps for each in step.intents])

@@ -1,7 +1,7 @@
 """The keys of all records and leases that jobs use.
 
 ==========================================  =====================================================================
-``job/run/JOB/ID``                          a ``RunRecord``, from the submission until the end of the retention
+``job/run/JOB/ID``                          a ``StoredRun``, from the submission until the end of the retention
 ``job/queue/JOB/TIME.BASE.RANDOM``          an ``Entry`` for a run that is ready, running or due soon
 ``job/later/TIME.BASE.RANDOM/JOB``          an ``Entry`` for a run that is due later
 ``job/parked/JOB/TIME.BASE.RANDOM``         an ``Entry`` for a run that waits for an operator
@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
-from tenure.jobs.records import Control, Cursor, JobHistory, Registration, RunRecord, Swept
+from tenure.jobs.records import Control, Cursor, JobHistory, Registration, StoredRun, Swept
 
 ID_MAX_CHARACTERS: Final = 255
 ARCHIVE_BUCKETS: Final = 16_384
@@ -107,7 +107,7 @@ def is_queued(entry: str | None) -> bool:
     return entry is not None and entry.startswith(QUEUE)
 
 
-def resolution_key(run: RunRecord, key: str, token: int) -> str:
+def resolution_key(run: StoredRun, key: str, token: int) -> str:
     return f"job/resolution/{run.job}/{run.instance}/{key}/{token}"
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Literal, NamedTuple, get_args
 
-from tenure.jobs.records import RunRecord
+from tenure.jobs.records import StoredRun
 from tenure.jobs.storage.keys import EntryKey, is_queued, slot
 
 Kind = Literal["ready", "cancel", "control", "workers", "died"]
@@ -30,7 +30,7 @@ class Ready(NamedTuple):
         return parts.time if parts else 0.0
 
     @classmethod
-    def of(cls, entry: str, run: RunRecord) -> Ready:
+    def of(cls, entry: str, run: StoredRun) -> Ready:
         due = 0.0 if run.state == "ready" else run.wake_at or 0.0
         return cls(entry, slot(run.id), run.version, due, run.bypassed_pause)
 
@@ -66,7 +66,7 @@ class Message(NamedTuple):
         return None
 
 
-def ready_message(run: RunRecord) -> Message | None:
+def ready_message(run: StoredRun) -> Message | None:
     if run.entry is None or not is_queued(run.entry):
         return None
     return Message("ready", run.job, run=Ready.of(run.entry, run))
