@@ -68,7 +68,7 @@ def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: 
     for _ in range(3):
         crash(job)
     assert job.run("a").state == "done"
-    assert (states(tenure_local), sorted(service.effects.elements())) == ({"a:2": "failed"}, [0, 1, 3, 4, 5, 6, 7])
+    assert (states(tenure_local), service.effects) == ({"a:2": "failed"}, Counter({*range(8)} - {2}))
 
 
 def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(tenure_local: tenure.Coordinator) -> None:

@@ -35,7 +35,12 @@ class Hang:
 
     def time_out(self, fake: FakeCoordinator, work: Any) -> Any:
         """Call ``work``, and move the clock when the call hangs."""
-        mover = threading.Thread(target=lambda: self.began.wait(60) and fake.clock.advance(6))
+
+        def move() -> None:
+            assert self.began.wait(60)
+            fake.clock.advance(6)
+
+        mover = threading.Thread(target=move)
         mover.start()
         try:
             return work()
