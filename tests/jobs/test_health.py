@@ -72,7 +72,9 @@ def test_work_that_is_being_done_or_paused_is_no_problem(tenure_fake: FakeCoordi
 @pytest.mark.parametrize("command", ["retry", "cancel"])
 def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoordinator, command: str) -> None:
     bad = {"a", "b"}
-    with JobDriver(tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / (run.id not in bad))) as driver:
+    with JobDriver(
+        tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / (run.id not in bad)), raise_errors=False
+    ) as driver:
         driver.run("a")
 
         def more_runs(seconds: float) -> None:
@@ -92,7 +94,7 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
 
 def test_failed_item_is_a_problem_although_its_loop_is_done(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job", each=pages([0, 1]), max_attempts=1)(lambda run, item: 1 / item)
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         assert driver.run("a").state == "done"
         assert "Run a:0 has failed" in lasting(tenure_fake, driver.advance, "job:failed")
 
@@ -108,7 +110,9 @@ def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordin
 
 def test_retrying_becomes_a_problem_after_a_minute(tenure_fake: FakeCoordinator) -> None:
     divisor = [0]
-    with JobDriver(tenure.job(tenure_fake, "job", backoff=(20, 20))(lambda run: 1 / divisor[0])) as driver:
+    with JobDriver(
+        tenure.job(tenure_fake, "job", backoff=(20, 20))(lambda run: 1 / divisor[0]), raise_errors=False
+    ) as driver:
         driver.run("a")
         driver.advance(RETRYING_S - 1)
         assert problem_ids(tenure_fake) == []

@@ -192,7 +192,7 @@ def by_fresh_workers(billing: Billing) -> None:
 
     def work() -> None:
         fake.clock.advance(0)
-        with JobDriver(billing.job) as driver:
+        with JobDriver(billing.job, raise_errors=False) as driver:
             driver.advance(0)
 
     billing.finish(work)

@@ -121,7 +121,7 @@ def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordi
         if len(times) == 1:
             raise OSError("no route")
 
-    with JobDriver(report) as driver:
+    with JobDriver(report, raise_errors=False) as driver:
         driver.advance(6 * DAY)
         id = times[0].strftime("%Y-%m-%dT%H:%M:%SZ")
         assert "in report" in str(stored(tenure_fake, id).traceback)

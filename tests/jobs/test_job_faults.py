@@ -124,7 +124,7 @@ def test_key_ttl_counts_from_the_first_call_through_all_backoffs(tenure_fake: Fa
         raise TimeoutError
 
     job = tenure.job(tenure_fake, "job", max_attempts=50)(lambda run: run.step("charge", times_out, key_ttl=100))
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.run("a")
         driver.advance(3600)
     assert only(tenure_fake).state == "in_doubt"
@@ -442,11 +442,13 @@ def test_step_without_keys_is_retried_while_a_durable_store_may_lose_writes(monk
 
 def test_worker_that_starts_while_a_durable_store_may_lose_writes_retries_too(monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeCoordinator() as coordinator:
-        JobDriver(stepping(coordinator, str)).__exit__(None, None, None)
+        JobDriver(stepping(coordinator, str), raise_errors=False).__exit__(None, None, None)
         # A new process knows only what the store has.
         JobStorage(coordinator).shared.was_durable = False
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
-        with JobDriver(tenure.job(coordinator, "job")(lambda run: run.step("mail", kill))) as driver:
+        with JobDriver(
+            tenure.job(coordinator, "job")(lambda run: run.step("mail", kill)), raise_errors=False
+        ) as driver:
             assert driver.run("a").state == "waiting"
 
 
@@ -454,7 +456,7 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
     job = tenure.job(tenure_fake, "job", each=pages([1]), **QUICK, retention=100)(
         lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)
     )
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.run("a")
         driver.run("b")
         driver.advance(90)

@@ -93,7 +93,7 @@ def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, ite
             raise OSError
         run.step(step, keys.append)
 
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.run(id)
         driver.advance(1)
     assert keys == [key]

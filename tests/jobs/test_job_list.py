@@ -175,7 +175,9 @@ def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_does_not_block_
             raise OSError("no database")
         return pages([1, 2, 3])(run, after)
 
-    with JobDriver(tenure.job(tenure_fake, "job", every=HOUR, each=items, backoff=(DAY, DAY))(print)) as driver:
+    with JobDriver(
+        tenure.job(tenure_fake, "job", every=HOUR, each=items, backoff=(DAY, DAY))(print), raise_errors=False
+    ) as driver:
         driver.advance(2 * HOUR)
     state = tenure_fake.jobs.state("job")
     assert [run.outcome for run in state.runs] == ["completed", "waiting"]

@@ -29,7 +29,7 @@ def test_steps_with_keys_finish_after_ten_minutes_of_timeouts(tenure_fake: FakeC
     job = tenure.job(tenure_fake, "job", each=pages([1, 2]))(
         lambda run, item: run.step("charge", lambda key: charge(item, key), key_ttl=DAY)
     )
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.run("a")
         driver.advance(599)
         assert states(tenure_fake) == {"a:1": "waiting", "a:2": "waiting"}
@@ -108,7 +108,7 @@ def test_half_done_run_fails_clearly_when_the_job_changes_its_shape(
         with pytest.raises(Killed):
             driver.advance(0)
     tenure_fake.clock.advance(0)
-    with JobDriver(SHAPES[new](tenure_fake)(lambda *args: calls.append(args))) as driver:
+    with JobDriver(SHAPES[new](tenure_fake)(lambda *args: calls.append(args)), raise_errors=False) as driver:
         driver.advance(0)
         (problem,) = tenure_fake.jobs.problems()
     assert (problem.kind, calls) == ("failed", [])

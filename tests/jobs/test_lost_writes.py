@@ -37,7 +37,7 @@ class Backup:
 
 
 def work(job: tenure.jobs.Job, seconds: float = 0) -> None:
-    with JobDriver(job) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.advance(seconds)
 
 

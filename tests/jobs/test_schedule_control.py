@@ -189,7 +189,7 @@ def test_newest_runs_are_listed_with_their_outcomes() -> None:
 
     with FakeCoordinator(node_id="me") as fake:
         times = Timeline(fake)
-        with JobDriver(times.periodic(function=fails_at_odd_times)) as driver:
+        with JobDriver(times.periodic(function=fails_at_odd_times), raise_errors=False) as driver:
             driver.advance(PERIOD * (HISTORY_LENGTH + 4))
         state = fake.jobs.state("job")
     expected = [(number, "failed" if number % 2 else "completed") for number in range(HISTORY_LENGTH + 4, 4, -1)]

@@ -157,7 +157,7 @@ def test_error_fails_one_run_which_is_not_repeated(
         if len(times.ran) == 1:
             raise error
 
-    with JobDriver(times.periodic(function=fails_first)) as driver:
+    with JobDriver(times.periodic(function=fails_first), raise_errors=False) as driver:
         driver.advance(3 * PERIOD)
     assert (times.ran, outcomes(tenure_fake)) == ([1, 2, 3], ["failed", "completed", "completed"])
     assert not tenure_fake.jobs.state("job").open
@@ -202,7 +202,8 @@ def test_work_that_would_continue_after_the_lease_fails_the_run(tenure_fake: Fak
         return coroutine(due)
 
     with JobDriver(
-        Timeline(tenure_fake).periodic(function=wrapped if returns == "coroutine" else lambda _: future)
+        Timeline(tenure_fake).periodic(function=wrapped if returns == "coroutine" else lambda _: future),
+        raise_errors=False,
     ) as driver:
         driver.advance(PERIOD)
     assert outcomes(tenure_fake) == ["failed"]
@@ -226,7 +227,7 @@ def test_schedule_that_always_fails_stores_a_count_instead_of_its_runs(tenure_fa
         if len(times.ran) <= 100:
             (first_failure if len(times.ran) == 1 else later_failure)()
 
-    with JobDriver(times.periodic(function=fails_100_times)) as driver:
+    with JobDriver(times.periodic(function=fails_100_times), raise_errors=False) as driver:
         for _ in range(10):
             driver.advance(10)
             most_records = max(most_records, len(stored_keys(tenure_fake, "job/run/", "job/queue/", "job/parked/")))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -73,6 +74,16 @@ class Backends:
         with self._each.lock:
             self._each.forget()
             self._closed = False
+
+    @contextlib.contextmanager
+    def redirected_to(self, other: Backends) -> Iterator[None]:
+        """Send all calls to another coordinator's backend during the block, as ``JobDriver`` does. ``close`` does not affect that one."""
+        own = self.get, self.clock
+        self.get, self.clock = other.get, other.clock
+        try:
+            yield
+        finally:
+            self.get, self.clock = own
 
 
 class VerbsBase:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
+from weakref import WeakSet
 
 from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, UsageError
@@ -89,7 +90,8 @@ class Client:
 
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
-        self._registered = False
+        # A coordinator gets another backend when it is reopened, and inside a ``JobDriver``.
+        self._registered_on: WeakSet[object] = WeakSet()
         # Pollers submit the same ids again and again. Then it is cheaper to read first.
         self._expects_duplicates = False
         self._history_at = self._sweep_at = -math.inf
@@ -103,7 +105,7 @@ class Client:
             raise not_submittable(job.name)
         run = new_run(storage, job.name, id, args, at, delay)
         run.version, run.loop = job.version, job.each is not None
-        if not self._registered:
+        if storage.backend not in self._registered_on:
             with contextlib.suppress(NewerFormat):
                 # Only a worker announces a schedule, because only a worker follows it.
                 if await storage.read(Registration, job.name) is None:
@@ -111,7 +113,7 @@ class Client:
                         job.name,
                         Registration(job.name, "job", version=job.version, resources=job.registration.resources),
                     )
-            self._registered = True
+            self._registered_on.add(storage.backend)
         return run
 
     async def submit(

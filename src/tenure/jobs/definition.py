@@ -164,6 +164,7 @@ class Definition:
         slow_down_s: how long a loop waits after a service has refused a call without saying for how long.
         stopping: set when no further run or item may begin.
         probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
+        probe_failure: called with the exception of a failed attempt or of ``on_error``, and whether a retry will follow.
         around_loop: surrounds all items that one thread handles in an attempt. A framework keeps its connections open in it.
         is_thread_bound: whether ``job.run`` must call the function in the current thread, as inside a test's transaction.
         warned_steps: the steps of which this process has logged that their result cannot be stored.
@@ -193,6 +194,7 @@ class Definition:
     function: Callable[..., object] = print
     stopping: threading.Event = field(default_factory=threading.Event)
     probe: Callable[[str, str], object] = lambda when, step: None
+    probe_failure: Callable[[BaseException, bool], object] = lambda error, will_retry: None
     around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
     is_thread_bound: Callable[[], bool] = lambda: False
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)

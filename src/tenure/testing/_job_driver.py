@@ -1,20 +1,23 @@
-"""Runs a job in the test's own thread, by a clock that the test moves, with crashes where the test wants them."""
+"""Runs jobs by a clock that the test moves, with crashes where the test wants them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Sequence
+from datetime import datetime, timezone
 from typing import Any, Final, Literal, TypeVar
 
-from tenure.core.arguments import Seconds
+from tenure.core.arguments import Seconds, flag
 from tenure.core.errors import UsageError
 from tenure.core.limits import WAIT_MAX_S
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.client import Client
 from tenure.jobs.decorators import AsyncJob, Job, definition_of
-from tenure.jobs.definition import seconds
+from tenure.jobs.definition import Definition, seconds
+from tenure.jobs.errors import NotDone
 from tenure.jobs.status import RunState
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.inline import InlineWorker
@@ -68,13 +71,24 @@ def every_crash() -> Iterator[Crash]:
 
 
 class JobDriver:
-    """Works on a job's runs in this thread, as a started job would. Use it in a ``with``.
+    """Executes the runs of one or more jobs when your test asks it to, without any server. Use it in a ``with`` block.
 
-    The driver has a copy of the job on a ``FakeCoordinator``: the job's own if it is one, else a new one. So you can test the job that your
-    application defines, without its servers. An asyncio job runs on a loop of the driver, so call the driver from a plain test.
+    The driver has a copy of each job on a ``FakeCoordinator``: the jobs' own if it is one, and otherwise a new one. During the block,
+    the application's coordinator uses that one too, so whatever your code submits arrives in the driver. The exception is a coordinator
+    on which one of these jobs has been started, because its workers still need it.
+
+    A blocking job runs in the test's thread, unless it has a ``timeout``. An asyncio job runs on an event loop of the driver, so call
+    the driver from a plain test. Loops run one item at a time, and nothing waits for ``item_rate`` or a ``Limit`` with ``per``.
 
     Args:
+        jobs: a job, or a list of jobs. ``run`` and ``submit`` refer to the first.
         crash: ends one attempt as a kill would. The driver then continues as the next worker.
+        raise_errors: ``run`` and ``advance`` stop after a failed attempt, and raise its exception. That includes timeouts, the items
+            of a loop and errors in ``on_error``. ``NotDone`` is raised only when no attempts are left. With False, failed attempts are
+            logged and retried, as in production.
+
+    Attributes:
+        coordinator: the ``FakeCoordinator``. Its ``jobs`` shows the runs of all jobs, and has the operators' commands.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -84,52 +98,121 @@ class JobDriver:
     'in_doubt'
     """
 
-    def __init__(self, job: Job | AsyncJob, crash: Crash | None = None) -> None:
-        if not isinstance(job, (Job, AsyncJob)):
-            raise UsageError(f"the job is {type(job).__name__}", "pass a function that is decorated with tenure.job")
-        original = definition_of(job)
-        own = original.storage.coordinator.blocking
+    def __init__(
+        self, jobs: Job | AsyncJob | Sequence[Job | AsyncJob], crash: Crash | None = None, *, raise_errors: bool = True
+    ) -> None:
+        given = _checked(jobs)
+        if crash is not None and not isinstance(crash, Crash):
+            raise UsageError(f"crash must be a Crash, got {type(crash).__name__}", "pass several jobs as a list")
+        owners = [definition_of(job).storage.coordinator.blocking for job in given]
+        in_use = [own for own, job in zip(owners, given, strict=True) if job.started and not job.closed]
+        self._errors: list[BaseException] = []
         with contextlib.ExitStack() as stack:
-            self.coordinator = own if isinstance(own, FakeCoordinator) else stack.enter_context(FakeCoordinator())
-            self._loop = (
-                None if isinstance(job, Job) else stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
-            )
-            self._job = original.copy(self.coordinator if self._loop is None else self.coordinator.aio)
-            # Items run one at a time and without waiting, so that a test is quick and repeatable.
-            self._job.item_concurrency, self._job.item_rate, self._job.slow_down_s = 1, None, 0.0
-            if crash is not None:
-                self._job.probe = crash._reach
-            self._client, self._worker = Client(self._job), InlineWorker(self._job)
-            stack.callback(self._worker.stop)
-            self._do(self._worker.start())
+            fakes = [own for own in owners if isinstance(own, FakeCoordinator)]
+            self.coordinator = fakes[0] if fakes else stack.enter_context(FakeCoordinator())
+            for own in set(owners) - {self.coordinator, *in_use}:
+                stack.enter_context(own._backends.redirected_to(self.coordinator._backends))
+            if any(isinstance(job, AsyncJob) for job in given):
+                self._loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
+            self._jobs = [self._copy(job, crash, flag(raise_errors, "raise_errors")) for job in given]
+            self._client, self._workers = Client(self._jobs[0]), [InlineWorker(job) for job in self._jobs]
+            for job, worker in zip(self._jobs, self._workers, strict=True):
+                stack.callback(worker.stop)
+                self._do(job, worker.start())
             self._stack = stack.pop_all()
 
+    def _copy(self, job: Job | AsyncJob, crash: Crash | None, raise_errors: bool) -> Definition:
+        copy = definition_of(job).copy(self.coordinator if isinstance(job, Job) else self.coordinator.aio)
+        # Items run one at a time and without waiting, so that a test is quick and repeatable.
+        copy.item_concurrency, copy.item_rate, copy.slow_down_s = 1, None, 0.0
+        if crash is not None:
+            copy.probe = crash._reach
+        if raise_errors:
+            copy.probe_failure = functools.partial(self._note_failure, copy)
+        return copy
+
+    def _note_failure(self, job: Definition, error: BaseException, will_retry: bool) -> None:
+        if not (will_retry and isinstance(error, NotDone)):
+            self._errors.append(error)
+            # The attempt ends in an orderly way, so that the test can inspect the run and continue.
+            job.stopping.set()
+
+    def now(self) -> datetime:
+        """The driver's time, in UTC. It begins at the real time, and moves only with ``advance``."""
+        return datetime.fromtimestamp(self._jobs[0].storage.now(), timezone.utc)
+
+    def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
+        """``Job.submit`` for the first job, whether it is blocking or not. Nothing runs until you call ``advance`` or ``run``."""
+        return self._do(self._jobs[0], self._client.submit(id, args, at, delay))
+
     def run(self, id: RunId, *args: object) -> RunState:
-        """Submit a run, work until nothing is ready, and return the run's state."""
-        self._do(self._client.submit(id, args))
+        """Submit a run of the first job, work until no job has anything ready, and return the run's state."""
+        self.submit(id, *args)
         self.advance(0)
-        return self.coordinator.jobs.run(self._job.name, id)
+        return self.coordinator.jobs.run(self._jobs[0].name, id)
 
     def advance(self, duration: Seconds) -> None:
-        """Let time pass. Each scheduled time gets its run, and each waiting run continues when it is due. 0: only do what is ready."""
+        """Let time pass. Each scheduled time gets its run, and each delayed or waiting run begins when it is due.
+
+        With 0, it only does what is ready. If it raises a job's exception, the clock stays at the time of that failure.
+        """
         clock = self.coordinator.clock
         end = clock.now() + seconds(duration)
         while True:
             try:
-                next_at = self._do(self._worker.work())
+                next_at = self._work()
             except _Crashed:
                 # Its leases are being released.
                 clock.advance(0)
                 continue
             if (left := end - clock.now()) < 0.0005:
                 return
-            clock.advance(min(left, WAIT_MAX_S, max(0.001, next_at - self._job.storage.now())))
+            clock.advance(min(left, WAIT_MAX_S, max(0.001, next_at - self._jobs[0].storage.now())))
 
-    def _do(self, steps: Coroutine[Any, Any, T]) -> T:
-        return without_loop(steps) if self._loop is None else self._loop.run_until_complete(steps)
+    def _work(self) -> float:
+        """Let the jobs take turns until none has anything due. Returns when one will, in seconds since 1970."""
+        idle: dict[InlineWorker, float] = {}
+        turns = itertools.cycle(zip(self._jobs, self._workers, strict=True))
+        while len(idle) < len(self._workers):
+            job, worker = next(turns)
+            attempts = worker.attempts
+            try:
+                next_at = self._do(job, worker.work())
+            finally:
+                job.stopping.clear()
+                self._raise_errors()
+            if worker.attempts != attempts:
+                # It may have submitted runs of the other jobs.
+                idle.clear()
+            idle[worker] = next_at
+        return min(idle.values())
+
+    def _raise_errors(self) -> None:
+        errors, self._errors = self._errors, []
+        if errors:
+            if errors[-1] is not errors[0] and errors[-1].__context__ is None:
+                # ``on_error`` has failed while it handled the first one.
+                errors[-1].__context__ = errors[0]
+            raise errors[-1]
+
+    def _do(self, job: Definition, steps: Coroutine[Any, Any, T]) -> T:
+        return without_loop(steps) if job.storage.blocks else self._loop.run_until_complete(steps)
 
     def __enter__(self) -> JobDriver:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._stack.close()
+
+
+def _checked(jobs: object) -> list[Job | AsyncJob]:
+    given: list[Any] = list(jobs) if isinstance(jobs, Sequence) and jobs else [jobs]
+    for job in given:
+        if not isinstance(job, (Job, AsyncJob)):
+            raise UsageError(
+                f"JobDriver needs a job or a list of jobs, got {type(job).__name__}",
+                "pass functions that are decorated with tenure.job",
+            )
+    if len({job.name for job in given}) < len(given):
+        raise UsageError("two of the jobs have the same name", "pass each job once")
+    return given

@@ -70,7 +70,11 @@ class AttemptSupervisor:
     async def notify_failure(self, work: Work, ended: EndAttempt) -> None:
         """Call the job's ``on_error`` if the attempt of this work has failed, and wait for it."""
         job = self.claim.job
-        if job.on_error is None or ended.reported or (exception := ended.exception) is None:
+        if ended.reported or (exception := ended.exception) is None:
+            return
+        if ended.transition.failure:
+            job.probe_failure(exception, ended.transition.state == "waiting")
+        if job.on_error is None:
             return
         self.start(invocation := self.prepare(work, error_handler(exception), ON_ERROR_TIMEOUT_S))
         await self.next_ended(only=invocation)
@@ -82,6 +86,7 @@ class AttemptSupervisor:
                 outcome,
                 exc_info=outcome.cause,
             )
+            job.probe_failure(outcome.exception or exception, False)
 
     async def next_ended(self, wait_s: float = math.inf, only: Invocation | None = None) -> Invocation | None:
         """Wait until an invocation has finished or has been given up. Returns None after ``wait_s``.

@@ -17,8 +17,11 @@ from tenure.jobs.times import ms_of
 
 
 class InlineWorker:
+    """``attempts`` rises whenever it has made an attempt."""
+
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
+        self.attempts = 0
         self._caller: Caller | None = None
         self._advertised: str | None = None
         self._registered = False
@@ -57,7 +60,7 @@ class InlineWorker:
         try:
             await self.start()
             while (next_at := await self._once()) is None:
-                pass
+                self.attempts += 1
         except BaseException:
             self.stop()
             raise
@@ -77,9 +80,9 @@ class InlineWorker:
         ):
             if (due := states.ready_at(entry.run)) is not None and due > storage.now():
                 next_at = min(next_at, due)
-            elif due is not None:
+            elif due is not None and not job.stopping.is_set():
                 changed |= (await work_on(job, await self.start(), slot(entry.run.id), entry.key)).kind == "attempted"
-        if job.plan is not None and not changed:
+        if job.plan is not None and not changed and not job.stopping.is_set():
             outcome, again_at = await tick(job, await self.start(), self._waiting_since_ms)
             changed = outcome.kind == "attempted"
             if outcome.kind in ("attempted", "blocked"):
