@@ -167,6 +167,17 @@ def test_item_that_is_always_asked_to_wait_does_not_hold_up_the_others(tenure_fa
     assert (job.run("a").state, done, list(states(tenure_fake))) == ("done", [1, 2], ["a:0"])
 
 
+def test_loop_with_one_attempt_continues_after_it_was_asked_to_wait(tenure_fake: FakeCoordinator) -> None:
+    @tenure.job(tenure_fake, "job", each=pages(range(3)), max_attempts=1)
+    def job(run: Run, item: int) -> None:
+        if item == 0:
+            raise tenure.NotDone(retry_after=10)
+
+    assert job.run("a").state == "waiting"
+    tenure_fake.clock.advance(10.1)
+    assert (job.run("a").state, states(tenure_fake)) == ("done", {"a:0": "failed"})
+
+
 def test_concurrent_items_that_are_asked_to_wait_all_finish(coordinator: tenure.Coordinator) -> None:
     service, numbers = Service(), itertools.count()
 

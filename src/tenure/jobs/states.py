@@ -77,7 +77,7 @@ class Transition:
     """What an event does to a run.
 
     Attributes:
-        attempts: the new count of attempts since the last progress. None: it stays.
+        attempts: the new count of attempts since the last progress. None: an item keeps its count, and a loop without one has 0.
         owner, node_id: who holds the run afterwards.
         failure: add ``error`` to the run's failed attempts.
         version: hand the run to this version of the job.
@@ -246,7 +246,8 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
         raise ValueError(f"a run that is {run.state} cannot be {event}")
     run.work = [work, *run.work[1:]]
-    attempts = work.attempts if transition.attempts is None else transition.attempts
+    if (attempts := transition.attempts) is None:
+        attempts = 0 if work.item is None else work.attempts
     error = transition.error and error_text(transition.error)
     if transition.failure and error:
         _note_failure(run, Failure(round(now, 3), error, run.node_id))
