@@ -13,10 +13,12 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run, definition
-from tenure.jobs.attempt import supervisor
+from tenure.jobs.attempt import lanes, supervisor
+from tenure.jobs.attempt.invocation import Invocation
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import DAY, QUICK, pages, states, stored
+from tests.jobs.support_jobs import DAY, QUICK, before_write, pages, states, stored
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -133,6 +135,63 @@ def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenur
 
     asyncio.run(main())
     assert (cancelled, len(keys), len(set(keys))) == ([True], 2, 1)
+
+
+def test_timeout_while_the_intent_is_written_makes_no_call_and_leaves_no_doubt(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lanes, "UNWIND_S", 60)
+    before_write(monkeypatch, lambda key, value: b"intents" in value, lambda: tenure_fake.clock.advance(6))
+    attempts: list[int] = []
+
+    @tenure.aio.job(tenure_fake, "job", timeout=5, lease_time=3600, **QUICK)
+    async def job(run: AsyncRun) -> None:
+        async def mail(key: str) -> None:
+            attempts.append(run.attempt)
+
+        await run.step("mail", mail)
+
+    asyncio.run(job.run("a"))
+    assert (asyncio.run(job.run("a")).state, attempts) == ("done", [2])
+
+
+@pytest.mark.parametrize("answers", [False, True])
+def test_overruled_call_is_listed_although_its_task_times_out(
+    tenure_fake: FakeCoordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, answers: bool
+) -> None:
+    """The timeout strikes during the call, or while its worker is reporting the answer."""
+    monkeypatch.setattr(lanes, "UNWIND_S", 60)
+    resolve, timed_out = JobStorage.resolve, asyncio.Event()
+
+    async def resolve_slowly(*args: Any) -> Any:
+        tenure_fake.clock.advance(2000)
+        await timed_out.wait()
+        return await resolve(*args)
+
+    async def mail(key: str) -> None:
+        assert tenure_fake.lose("job/job/a") == 1
+        assert (await job.run("a")).state == "in_doubt"
+        await tenure_fake.aio.jobs.resolve("job", "a", done=False)
+        if answers:
+            monkeypatch.setattr(JobStorage, "resolve", resolve_slowly)
+        else:
+            tenure_fake.clock.advance(2000)
+            await asyncio.sleep(600)
+
+    @tenure.aio.job(tenure_fake, "job", timeout=1000, **QUICK)
+    async def job(run: AsyncRun) -> None:
+        await run.step("mail", mail)
+
+    expire = Invocation.expire_if_overdue
+
+    def expire_and_tell(invocation: Invocation) -> None:
+        expire(invocation)
+        if invocation.withdrawn:
+            timed_out.set()
+
+    monkeypatch.setattr(Invocation, "expire_if_overdue", expire_and_tell)
+    asyncio.run(job.run("a"))
+    assert [each.step for each in tenure_fake.jobs.duplicates()] == ["mail"]
 
 
 def test_schedule_that_times_out_has_failed_and_its_next_time_runs(coordinator: tenure.Coordinator, hang: Hang) -> None:

@@ -6,10 +6,11 @@ step, so a thread that cannot be stopped is as harmless as a frozen process.
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import copy
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from types import FrameType, TracebackType
 from typing import Final
@@ -48,6 +49,7 @@ class Invocation:
         outcome: how it ended. Any exception other than EndAttempt and ClaimLost stands for a kill.
         finished: the user's code has returned.
         withdrawn: ``outcome`` was decided before that.
+        shielded: it is writing, so its task must not be cancelled.
         writes: how many of its writes have been confirmed.
     """
 
@@ -60,7 +62,7 @@ class Invocation:
         self.context = contextvars.copy_context()
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
-        self.finished = self.withdrawn = False
+        self.finished = self.withdrawn = self.shielded = False
         self.writes = 0
         self._body, self._timeout, self._clock = body, timeout, clock
         self._began = (clock(), self.storage.monotonic())
@@ -126,8 +128,27 @@ class Invocation:
                 self._publish(needs_room=True)
             if self.withdrawn or self.finished:
                 raise ClaimLost(self.outcome or "the call has ended")
-        await self.claim.save()
+        with self.shield():
+            await self.claim.save()
         self.writes += 1
+        self.check_not_withdrawn()
+
+    @contextlib.contextmanager
+    def shield(self) -> Iterator[None]:
+        """Let a write finish although the call is given up. After the block, raise or call ``check_not_withdrawn``.
+
+        Cancelling it would leave the run's version unknown to the other items, or lose what only this call knows.
+        """
+        self.shielded = True
+        try:
+            yield
+        finally:
+            self.shielded = False
+
+    @property
+    def given_up(self) -> bool:
+        """Whether it has timed out, or its run was cancelled. Any other cancellation of its task stands for a kill."""
+        return self.withdrawn and isinstance(self.outcome, EndAttempt)
 
     def _publish(self, *, needs_room: bool) -> None:
         work = _copy_of(self.run.current)

@@ -163,9 +163,8 @@ class TaskLanes:
 
     async def interrupt(self, invocation: Invocation, withdraw: Callable[[], object]) -> None:
         task = self._tasks[invocation]
-        # A task that is cancelled in the middle of a write would leave the run's version unknown to the other items.
-        async with invocation.claim.writing:
-            withdraw()
+        withdraw()
+        if not invocation.shielded:
             task.cancel()
         await asyncio.wait({task}, timeout=UNWIND_S)
 

@@ -5,6 +5,7 @@ A call is repeated only where that is known to be harmless.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import uuid
@@ -23,7 +24,7 @@ from tenure.jobs.codec import encode
 from tenure.jobs.definition import REMOVED, NeverRan, seconds
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
-from tenure.jobs.storage import JobStorage, slot
+from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.values import item_key, pack, unpack
 
@@ -279,6 +280,7 @@ class Steps:
         try:
             await invocation.save()
             invocation.job.probe("before", terms.name)
+            invocation.expire_if_overdue()
             invocation.check()
         except ClaimLost:
             await call.report(Resolution(False, "worker", storage.now()))
@@ -293,6 +295,10 @@ class Steps:
             raise
         except (Exception, SystemExit):
             await call.record(None)
+            raise
+        except asyncio.CancelledError:
+            if invocation.given_up:
+                await call.report(None)
             raise
         invocation.job.probe("after", terms.name)
         step.finish(resolution := self._done(terms.name, value))
@@ -312,7 +318,7 @@ class Steps:
 
     async def _fetch_again(self, step: Step, terms: _Terms) -> object:
         """Get a result that could not be stored. A service that still remembers the key only repeats its answer."""
-        invocation, storage, run = self.invocation, self.invocation.storage, self.invocation.run
+        invocation, storage = self.invocation, self.invocation.storage
         key_ttl = 0.0 if terms.key_ttl == FOR_EVER_S else min(terms.key_ttl, step.key_ttl)
         sent = step.first_sent
         if sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
@@ -320,12 +326,17 @@ class Steps:
         invocation.expire_if_overdue()
         invocation.check()
         intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
+        repeated = replace(step, intents=[replace(intent, sent=sent), intent], key_ttl=key_ttl)
+        call = _Call(invocation, terms.name, repeated, intent)
         try:
             value = await invocation.job.call(terms.do, step.key)
         except Exception as error:
             value = MissingResult.for_now(terms.name, describe(error))
-        if storage.now() > sent + key_ttl:
-            await _list_duplicate(storage, Duplicate(run.job, run.id, terms.name, step.key, intent))
+        except asyncio.CancelledError:
+            if invocation.given_up:
+                await call.list_if_late(None)
+            raise
+        await call.list_if_late(None)
         return value
 
 
@@ -346,8 +357,12 @@ class _Call:
         except ClaimLost:
             await self.report(outcome)
             raise
+        await self.list_if_late(outcome)
+
+    async def list_if_late(self, outcome: Resolution | None) -> None:
         if self._repeats and self._was_late(outcome):
             await self._retrying(outcome, self._list_duplicate)
+            self._invocation.check_not_withdrawn()
 
     async def report(self, outcome: Resolution | None) -> None:
         """Report what only this worker knows. That needs no claim, so it waits for the end of an outage."""
@@ -361,17 +376,18 @@ class _Call:
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
         job, storage, call = self._invocation.job, self._storage, self._duplicate
         until = storage.monotonic() + REPORT_LEASES * job.lease_time
-        while True:
-            try:
-                return await write()
-            except CoordinationError as error:
-                if not (error.retryable or error.applied == "unknown") or storage.monotonic() > until:
-                    log.error(
-                        "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
-                        call.job, call.id, call.step, call.key, outcome and outcome.done, error,
-                    )  # fmt: skip
-                    return None
-            await storage.sleep(min(job.lease_time / 10, 1.0))
+        with self._invocation.shield():
+            while True:
+                try:
+                    return await write()
+                except CoordinationError as error:
+                    if not (error.retryable or error.applied == "unknown") or storage.monotonic() > until:
+                        log.error(
+                            "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
+                            call.job, call.id, call.step, call.key, outcome and outcome.done, error,
+                        )  # fmt: skip
+                        return None
+                await storage.sleep(min(job.lease_time / 10, 1.0))
 
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
         storage, run, call = self._storage, self._invocation.run, self._duplicate
@@ -397,18 +413,15 @@ class _Call:
         """Whether the step is still waiting for this call alone."""
         for id in self._run_ids():
             run = await self._storage.peek(self._duplicate.job, slot(id))
-            step = run.current.steps.get(self._duplicate.step) if run is not None else None
-            if step is not None and step.key == self._duplicate.key:
-                return [each for each in step.intents if each.node_id] == [self._intent]
+            for work in run.work if run is not None else ():
+                if (step := work.steps.get(self._duplicate.step)) is not None and step.key == self._duplicate.key:
+                    return [each for each in step.intents if each.node_id] == [self._intent]
         return False
 
     async def _list_duplicate(self) -> None:
-        await _list_duplicate(self._storage, self._duplicate)
-
-
-async def _list_duplicate(storage: JobStorage, call: Duplicate) -> None:
-    await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
-    log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
+        storage, call = self._storage, self._duplicate
+        await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
+        log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
 
 
 def unreached(run: StoredRun, name: str) -> EndAttempt:
