@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 
+from tests.jobs.simulation.workload import JOBS
 from tests.jobs.simulation.world import FAULTS, WORLDS, World
 
 
@@ -17,13 +18,14 @@ def main() -> int:
     parser.add_argument("--backend", choices=("store", "local"))
     parser.add_argument("--fault", choices=FAULTS)
     parser.add_argument("--seeds", nargs=2, type=int, default=(0, 10), metavar=("FIRST", "END"))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=(), help="each seed takes the next of these")
     parser.add_argument("--trace", action="store_true")
     given = parser.parse_args()
     chosen = [each for each in WORLDS if given.backend in (None, each[0]) and given.fault in (None, each[1])]
     count = failed = 0
     for seed in range(*given.seeds):
         for backend, fault in chosen:
-            world = World(backend, fault, seed)
+            world = World(backend, fault, seed, [given.jobs[seed % len(given.jobs)]] if given.jobs else ())
             found = world.run()
             violations = [*found.unsafe, *found.stuck, *found.hidden]
             count, failed = count + 1, failed + bool(violations)

@@ -1,22 +1,26 @@
 """The checks. The observer is a process that no fault touches, and it reads the engine through ``coordinator.jobs``.
 
-After the last fault it also is the only operator. It ends the pauses, and otherwise acts only on what ``problems()`` reports.
+After the last fault it also is the only operator. It ends the pauses, and otherwise acts only on what ``problems()`` reports. The one
+exception is a call that hangs in a job without a timeout: it cancels that run right away, because the health check would wait for minutes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.jobs.health import LATE_S, Problem
+from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_queued
 from tenure.jobs.times import ms_of, run_id
 from tests.jobs.simulation.people import resolve_truthfully
 from tests.jobs.simulation.processes import START
+from tests.jobs.simulation.service import Effect
 from tests.jobs.simulation.workload import DAY_S, LEASE_S, MAY_NEED_OPERATOR
 
 if TYPE_CHECKING:
@@ -29,6 +33,7 @@ TURN_S = 3.0
 # A job that has work to do, but has done nothing for this long, must have a problem.
 STUCK_S = LATE_S + 2 * LEASE_S + 8.0
 LOOK_S = 4.7
+NOT_STORED = "its result could not be stored"
 
 Run = tuple[str, str]
 
@@ -61,12 +66,14 @@ class Observer:
 
     def _allowed_s(self) -> float:
         specs = self._application.specs
-        return FINISH_S + TURN_S * sum("resources" in specs[name].options for name, _ in self._world.submitted)
+        turns = sum("resources" in specs[name].options or name == "endless" for name, _ in self._world.submitted)
+        return FINISH_S + TURN_S * turns + max([0.0, *(due - self._world.calm_at for due in self._world.due.values())])
 
     async def _look(self) -> list[str]:
         """Returns what is not finished yet."""
         world = self._world
         self.listed |= {each.key for each in await self._jobs.duplicates()}
+        await self._cancel_hanging()
         left = await self._unfinished()
         if not world.calm:
             if any(self._is_stuck(name, since) for (name, _), since in left.items()):
@@ -83,10 +90,25 @@ class Observer:
                 await self._read_job(name, [])
         return found or await self._leftovers()
 
+    async def _cancel_hanging(self) -> None:
+        for over, (name, id, *_) in list(self._world.service.hanging.items()):
+            process: Any = over.get_loop()
+            if process.dead or "timeout" in self._application.specs[name].options:
+                continue
+            self._world.cancelled.add((name, id))
+            with contextlib.suppress(UsageError):
+                await self._jobs.cancel(name, id)
+            found = await JobStorage(self._coordinator).peek(name, id)
+            if (found is None or found.state != "cancelled") and not over.done():
+                # Another worker has finished the run, so only the service can end this call.
+                over.set_result(None)
+
     def _expected(self) -> Iterator[tuple[Run, float]]:
         """Every run that must finish, with the time since when it has been due."""
         world = self._world
-        yield from ((run, at) for run, at in world.submitted.items() if run not in world.forgotten)
+        yield from (
+            (run, max(at, world.due.get(run, 0.0))) for run, at in world.submitted.items() if run not in world.forgotten
+        )
         for name, spec in self._application.specs.items():
             until = min(self._timeline.now, world.calm_at)
             for at in range(spec.every, int(until) + 1, spec.every) if spec.every else ():
@@ -141,11 +163,21 @@ class Observer:
             for run in await jobs.runs(name, state="in_doubt"):
                 if run.suspect_since is not None and self._world.fault != "lost writes":
                     self.stuck.append(f"{name} {run.id} is suspect, although the store has lost nothing")
-                if run.doubt is not None and run.doubt.step in MAY_NEED_OPERATOR:
+                gave_up = run.attempts >= self._application.specs[name].options.get("max_attempts", math.inf)
+                if run.doubt is not None and (run.doubt.step in MAY_NEED_OPERATOR or gave_up):
                     await resolve_truthfully(self._world, self._coordinator, run)
-        elif problem.kind == "failed" and "max_attempts" in self._application.specs[name].options:
+        elif problem.kind == "failed":
             for run in await jobs.runs(name, state="failed"):
-                await jobs.retry(name, run.id)
+                if NOT_STORED in str(run.error):
+                    await self._supply_result(run)
+                elif "max_attempts" in self._application.specs[name].options:
+                    await jobs.retry(name, run.id)
+
+    async def _supply_result(self, run: RunState) -> None:
+        step, (id, _, item) = str(run.error).split("'")[1], run.id.partition(":")
+        if step in MAY_NEED_OPERATOR:
+            calls = self._world.service.calls[Effect(run.job, id, int(item) if item else None, step)]
+            await self._jobs.resolve(run.job, run.id, done=True, result=calls[-1].key, step=step)
 
     async def _leftovers(self) -> list[str]:
         storage = JobStorage(self._coordinator)

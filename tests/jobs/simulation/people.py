@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.core.errors import CoordinationError
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.status import RunState
+from tests.jobs.simulation.processes import START
 
 if TYPE_CHECKING:
     from tests.jobs.simulation.world import World
 
 RESUBMIT_S = 15.0
+# The longest is more than the shorter retention, and keeps a run out of the queue at first.
+DELAYS_S = (0.5, 3.0, 3.0, 10.0, 10.0, 30.0, 30.0, 125.0)
 
 
 async def submit_runs(world: World, coordinator: tenure.aio.Coordinator) -> None:
@@ -23,7 +27,7 @@ async def submit_runs(world: World, coordinator: tenure.aio.Coordinator) -> None
     names = [name for name, spec in world.application.specs.items() if not spec.every]
     while names and not world.calm:
         name = process.random.choice(names)
-        for _ in range(1 if world.application.specs[name].loop else process.random.choice((1, 1, 3))):
+        for _ in range(1 if world.application.specs[name].items else process.random.choice((1, 1, 3))):
             process.spawn(_submit(world, jobs[name], f"run-{next(world.numbers)}"))
         await asyncio.sleep(process.random.uniform(0.0, 6.0))
 
@@ -32,11 +36,11 @@ async def _submit(world: World, job: AsyncJob, id: str) -> None:
     """Submit one id until that is confirmed, and sometimes again after that."""
     process: Any = asyncio.get_running_loop()
     timeline, draw, run = world.timeline, process.random, (job.name, id)
-    began = timeline.now
+    began, when = timeline.now, _choose_delay(world, run) if world.application.specs[job.name].delays else {}
     while timeline.now < began + RESUBMIT_S and not world.calm:
         with contextlib.suppress(CoordinationError):
             try:
-                await (job.run(id) if draw.random() < 0.15 else job.submit(id))
+                await (job.run(id) if draw.random() < 0.15 and not when else job.submit(id, **when))
             finally:
                 if timeline.now > began + world.application.retention_s:
                     world.forgotten.add(run)
@@ -45,6 +49,15 @@ async def _submit(world: World, job: AsyncJob, id: str) -> None:
             if draw.random() < 0.75:
                 return
         await asyncio.sleep(draw.uniform(0.0, 6.0))
+
+
+def _choose_delay(world: World, run: tuple[str, str]) -> dict[str, Any]:
+    """The arguments for ``submit``. A ``delay`` counts from the store's time, so it is as wrong as that clock."""
+    delay_s = world.random.choice(DELAYS_S)
+    due = world.due[run] = world.application.limits.due[run] = world.timeline.now + delay_s
+    if world.fault != "store's clock" and world.random.random() < 0.5:
+        return {"delay": delay_s}
+    return {"at": datetime.fromtimestamp(START + due, timezone.utc)}
 
 
 async def give_commands(world: World, coordinator: tenure.aio.Coordinator) -> None:
@@ -73,6 +86,8 @@ async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
         world.timeline.note(f"{process.name}: {command} {run.job} {run.id}")
         if command == "cancel":
             world.cancelled.add((run.job, run.id))
+        else:
+            world.application.limits.due.pop((run.job, run.id), None)
         await getattr(jobs, command)(run.job, run.id)
 
 

@@ -5,15 +5,20 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, NamedTuple
 
 import pytest
 
 from tenure.core.backend import Loss
-from tenure.jobs import health, states, ticker
+from tenure.jobs import health, states, sweep, ticker
+from tenure.jobs.attempt import supervisor
 from tenure.jobs.attempt.claim import Claim
-from tenure.jobs.attempt.loops import Loop
-from tenure.jobs.attempt.steps import _Call
+from tenure.jobs.attempt.invocation import Invocation
+from tenure.jobs.attempt.loops import Loop, _Pace
+from tenure.jobs.attempt.placeholder import MissingResult
+from tenure.jobs.attempt.steps import Steps, _Call
+from tenure.jobs.records import Step, StoredRun, Work
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.jobs.worker.roster import Roster
@@ -28,7 +33,7 @@ QUICK_WORLDS = [
 ]
 SEEDS_PER_BREAK = 100
 
-_decide = ticker.decide
+_decide, _item_ends, _throttled = ticker.decide, states.item_ends, states.throttled
 
 
 def _assert_no_violation(backend: str, fault: str, seed: int) -> World:
@@ -77,6 +82,20 @@ def _skip_silently(*args: Any) -> ticker.Decision:
     return _decide(*args)._replace(skipped=[])
 
 
+def _forget_lower_items(run: StoredRun, work: Work, *args: Any) -> None:
+    item: Any = work.item
+    _item_ends(run, work, *args)
+    run.work = [each for each in run.work if each.item is None or each.item > item] or [Work(attempts=1)]
+
+
+async def _call_again(steps: Steps, step: Step, terms: Any) -> object:
+    return await terms.do(step.key)
+
+
+def _serving(job: str, *common: str) -> tuple[str, str, list[str], list[str]]:
+    return "local", "common", [job], list(common)
+
+
 class Break(NamedTuple):
     """What to replace, the world that shows it, and a part of the violation that the observer must report.
 
@@ -94,13 +113,13 @@ class Break(NamedTuple):
 
 BREAKS_OF_SAFETY = {
     "a call without a key is repeated": Break(
-        states, "key_is_valid", lambda *_: True, ("local", "common", ["orders"], ["service errors"]), "not listed"
+        states, "key_is_valid", lambda *_: True, ("local", "common", ["orders"], ["service errors"]), "not listed", 1
     ),
     "intents are not saved": Break(
-        Claim, "save", _nothing, ("local", "common", ["orders"], ["kills"]), "not listed", 1
+        Claim, "save", _nothing, ("local", "common", ["orders"], ["kills"]), "not listed", 4
     ),
     "an overruled call is not listed": Break(
-        _Call, "_list_duplicate", _nothing, ("local", "common", ["payouts"], ["freezes"]), "not listed", 5, faults_s=40
+        _Call, "_list_duplicate", _nothing, ("local", "common", ["payouts"], ["freezes"]), "not listed", 13, faults_s=40
     ),
     "a schedule is retried": Break(
         states,
@@ -110,7 +129,7 @@ BREAKS_OF_SAFETY = {
         "has started",
     ),
     "lost writes are ignored": Break(
-        JobStorage, "losses", _no_losses, ("store", "lost writes", ["tick-all"], []), "has started", 3
+        JobStorage, "losses", _no_losses, ("store", "lost writes", ["tick-all"], []), "has started", 2
     ),
     "a loop drops an item that fails": Break(
         Loop,
@@ -119,22 +138,86 @@ BREAKS_OF_SAFETY = {
         ("local", "common", ["billing"], ["service errors"]),
         "not happened",
     ),
+    "the cursor passes items in progress": Break(
+        states, "item_ends", _forget_lower_items, _serving("parallel", "kills"), "not happened", 1, faults_s=8
+    ),
+    "a loop keeps getting wider": Break(
+        _Pace,
+        "succeeded",
+        lambda pace: setattr(pace, "width", 8),
+        _serving("parallel"),
+        "items in progress",
+        faults_s=1,
+    ),
+    "the rate is ignored": Break(_Pace, "began", lambda *_: None, _serving("paced"), "exceeds its rate", faults_s=1),
+    "retry_after is ignored": Break(
+        states,
+        "throttled",
+        lambda failed, until: _throttled(failed, 0.0),
+        _serving("paced", "service errors"),
+        "asked to wait",
+        faults_s=8,
+    ),
+    "a call that has timed out continues": Break(
+        Invocation,
+        "expire_if_overdue",
+        lambda *_: None,
+        _serving("blocked", "service errors"),
+        "after its timeout",
+        2,
+        faults_s=8,
+    ),
+    "a delay is ignored": Break(
+        states, "delay", lambda *_: None, _serving("reminders"), "before it was due", faults_s=1
+    ),
+    "a call is repeated to get its result": Break(
+        Steps, "_fetch_again", _call_again, _serving("receipts", "service errors"), "not listed", 1, faults_s=8
+    ),
+    "a missing result becomes None": Break(
+        MissingResult,
+        "for_good",
+        lambda step: None,
+        _serving("receipts", "service errors"),
+        "not the result",
+        1,
+        faults_s=8,
+    ),
 }
 BREAKS_OF_LIVENESS = {
     "a dead worker keeps its claims": Break(
-        Roster, "is_alive", lambda *_: True, ("local", "common", ["charges"], ["kills"]), "is not finished", 1
+        Roster, "is_alive", lambda *_: True, ("local", "common", ["charges"], ["kills"]), "is not finished", 0
     ),
     "the queue is never polled": Break(
-        JobDispatcher, "_poll", _nothing, ("local", "common", ["charges"], ["kills"]), "is not finished", 2
+        JobDispatcher, "_poll", _nothing, ("local", "common", ["charges"], ["kills"]), "is not finished", 0
     ),
     "a resolution wakes no run": Break(
-        JobStorage, "wake_if_resolved", _nothing, ("local", "common", ["orders"], ["service errors"]), "is not finished"
+        JobStorage,
+        "wake_if_resolved",
+        _nothing,
+        ("local", "common", ["orders"], ["service errors"]),
+        "is not finished",
+        1,
     ),
     "skipped times are not recorded": Break(
         ticker, "decide", _skip_silently, ("local", "no workers", ["digest"], []), "is not finished"
     ),
     "the health check is always green": Break(
         health, "findings", lambda *_: [], ("local", "no workers", ["tick-none"], []), "has no problem"
+    ),
+    "a call never times out": Break(
+        Invocation,
+        "time_left",
+        lambda _: math.inf,
+        _serving("hung", "service errors"),
+        "is not finished",
+        1,
+        faults_s=8,
+    ),
+    "cancel waits for a call that hangs": Break(
+        supervisor, "CANCEL_GRACE_S", math.inf, _serving("endless", "service errors"), "is not finished", 16, faults_s=8
+    ),
+    "a delayed run never enters the queue": Break(
+        sweep, "promote", _nothing, _serving("reminders"), "is not finished", 2, faults_s=1
     ),
 }
 

@@ -12,14 +12,15 @@ import tenure
 from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.times import ms_of, run_id
+from tests.jobs.simulation.limits import Limits
 from tests.jobs.simulation.processes import Timeline
-from tests.jobs.simulation.service import Call, Effect, Service
+from tests.jobs.simulation.service import Call, Effect, Habits, Service, TooManyRequests
 
 LEASE_S = 6.0
 DAY_S = 86_400.0
-ITEMS = 5
 PAGE = 3
-# The options of each step. Only "keyed" never needs an operator, and "patient" needs none as long as its lookup answers.
+LARGE_BYTES = 2000
+# The options of each step. One whose key lasts a day never needs an operator, and "patient" needs none as long as its lookup answers.
 STEPS: dict[str, dict[str, float]] = {
     "keyed": {"key_ttl": DAY_S},
     "brief": {"key_ttl": 12.0},
@@ -27,18 +28,36 @@ STEPS: dict[str, dict[str, float]] = {
     "patient": {"repeat_after": 4.0},
     "plain": {},
     "added": {"key_ttl": DAY_S},
+    "large": {},
+    "keyed object": {"key_ttl": DAY_S},
+    "brief object": {"key_ttl": 12.0},
+    "plain object": {},
 }
 WITH_LOOKUP = ("lookup", "patient")
-MAY_NEED_OPERATOR = ("brief", "lookup", "plain")
+MAY_NEED_OPERATOR = ("brief", "lookup", "plain", "large", "brief object", "plain object")
+
+
+@dataclass
+class Receipt:
+    """The result of the steps whose names end in "object". It cannot be stored."""
+
+    key: str
 
 
 @dataclass(frozen=True)
 class Spec:
-    """A job, or a schedule if it has no steps. From version 2 on, a job ends with the step ``"added"``."""
+    """A job, or a schedule if it has no steps. From version 2 on, a job ends with the step ``"added"``.
+
+    Attributes:
+        items: how many a loop has. 0 if it is no loop.
+        delays: its runs are submitted for a later time.
+    """
 
     steps: tuple[str, ...] = ()
-    loop: bool = False
+    items: int = 0
     options: dict[str, Any] = field(default_factory=dict)
+    habits: Habits = field(default_factory=Habits)
+    delays: bool = False
 
     @property
     def every(self) -> int:
@@ -52,15 +71,25 @@ JOBS = {
     "payouts": Spec(("lookup", "patient")),
     "texts": Spec(("brief",)),
     "fragile": Spec(("keyed", "plain"), options={"max_attempts": 2}),
-    "mailing": Spec(("keyed", "plain"), loop=True),
+    "mailing": Spec(("keyed", "plain"), items=5),
     "booking": Spec(("plain",), options={"resources": ["ledger"]}),
-    "billing": Spec(("keyed",), loop=True, options={"every": 15, "catch_up": "all", "resources": ["ledger"]}),
+    "billing": Spec(("keyed",), items=5, options={"every": 15, "catch_up": "all", "resources": ["ledger"]}),
     "digest": Spec(("plain",), options={"every": 10, "catch_up": "latest"}),
     "statements": Spec(("plain",), options={"every": 10, "catch_up": "all"}),
     "refresh": Spec(("keyed",), options={"every": 10, "catch_up": "none"}),
     "tick-all": Spec(options={"every": 10, "catch_up": "all"}),
     "tick-latest": Spec(options={"every": 5, "catch_up": "latest", "jitter": 1}),
     "tick-none": Spec(options={"every": 10, "catch_up": "none"}),
+    "parallel": Spec(("keyed", "plain"), 8, {"item_concurrency": 4}),
+    "paced": Spec(("keyed",), 8, {"item_concurrency": 2, "item_rate": 1}, Habits(throttles=True)),
+    "throttled": Spec(("brief", "patient"), 6, {"item_concurrency": 3, "max_attempts": 3}, Habits(throttles=True)),
+    "bulky": Spec(("large", "keyed"), 6, {"item_concurrency": 4}),
+    "hung": Spec(("keyed", "plain"), options={"timeout": 4}, habits=Habits(hangs=True)),
+    "blocked": Spec(("patient", "brief"), options={"timeout": 4}, habits=Habits(hangs=True, blocks=True)),
+    "endless": Spec(("plain",), options={"concurrency": 1}, habits=Habits(hangs=True)),
+    "imports": Spec(("keyed object", "plain"), 6, {"item_concurrency": 3, "timeout": 4}, Habits(True, True, True)),
+    "receipts": Spec(("plain object", "brief object", "keyed")),
+    "reminders": Spec(("plain",), delays=True),
 }
 
 
@@ -68,6 +97,7 @@ class Application:
     """Attributes:
     starts: how often each function was called, by job and run id.
     active_at: when each job's function was last called or made a call.
+    limits: checks when the functions and their calls begin.
     """
 
     def __init__(self, timeline: Timeline, service: Service, names: list[str], retention_s: float) -> None:
@@ -76,6 +106,7 @@ class Application:
         self.retention_s = retention_s
         self.starts: Counter[tuple[str, str]] = Counter()
         self.active_at = dict.fromkeys(names, 0.0)
+        self.limits = Limits(timeline)
 
     def define(self, coordinator: tenure.aio.Coordinator, version: int) -> dict[str, AsyncJob]:
         return {
@@ -86,7 +117,7 @@ class Application:
     def effects(self, name: str, id: str) -> list[Effect]:
         """What a run must have done when it and its items are done."""
         spec = self.specs[name]
-        return [Effect(name, id, item, step) for item in (range(ITEMS) if spec.loop else [None]) for step in spec.steps]
+        return [Effect(name, id, item, step) for item in range(spec.items) or [None] for step in spec.steps]
 
     def _began(self, name: str, id: str) -> None:
         process: Any = asyncio.get_running_loop()
@@ -111,25 +142,34 @@ class Application:
 
         async def items(run: AsyncRun, after: int | None) -> list[int]:
             await asyncio.sleep(0.005)
-            return list(range(0 if after is None else after + 1, ITEMS))[:PAGE]
+            return list(range(0 if after is None else after + 1, spec.items))[:PAGE]
 
         async def function(run: AsyncRun, item: int | None = None) -> None:
             self._began(name, run.id)
-            for step in (*spec.steps, "added") if version > 1 else spec.steps:
-                await self._step(job, run, Effect(name, run.id, item, step))
+            with self.limits.function(name, spec.options, run):
+                for step in (*spec.steps, "added") if version > 1 else spec.steps:
+                    await self._step(job, run, Effect(name, run.id, item, step))
 
         options = {"max_attempts": 100, "backoff": (1, 8), "retention": self.retention_s, **spec.options}
-        each = items if spec.loop else None
+        each = items if spec.items else None
         job = tenure.aio.job(coordinator, name, each=each, version=version, lease_time=LEASE_S, **options)(function)
         return job
 
     async def _step(self, job: AsyncJob, run: AsyncRun, effect: Effect) -> None:
-        service, calls = self._service, list[Call]()
-        options: dict[str, Any] = STEPS[effect.step]
+        service, spec, calls = self._service, self.specs[effect.job], list[Call]()
+        options: dict[str, Any] = {"retry_on": TooManyRequests, **STEPS[effect.step]}
 
-        async def do(key: str) -> str:
+        async def do(key: str) -> str | Receipt:
+            self.limits.call_begins(spec.options, run)
             calls.append(service.begin(effect, key))
-            return await service.send(effect, calls[-1], options.get("key_ttl", 0.0))
+            try:
+                await service.send(effect, calls[-1], options.get("key_ttl", 0.0), spec.habits)
+            except tenure.NotDone as refusal:
+                self.limits.asked_to_wait(run, refusal.retry_after or 0.0)
+                raise
+            if effect.step.endswith("object"):
+                return Receipt(key)
+            return key.ljust(LARGE_BYTES) if effect.step == "large" else key
 
         async def lookup(key: str) -> str | None:
             found = service.has_seen(key)
@@ -142,5 +182,7 @@ class Application:
             for call in calls:
                 # A worker that is shutting down does not wait for the store in order to report.
                 call.reported = not job.closed
-        if not any(call.key == result and call.took_effect for call in service.calls[effect]):
+        # This raises if the result is a placeholder.
+        key = result.key if isinstance(result, Receipt) else str(result).strip()
+        if not any(call.key == key and call.took_effect for call in service.calls[effect]):
             self._timeline.crashes.append(f"{effect} returned {result!r}, which is not the result of its call")

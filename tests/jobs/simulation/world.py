@@ -22,12 +22,13 @@ from unittest import mock
 
 import tenure
 from tenure.core.backend import Backend
+from tenure.jobs.attempt.invocation import SPARE_BYTES
 from tests.jobs.simulation import people
 from tests.jobs.simulation.backends import GRACE_S, LATE_MAX_S, Network, SimulatedNode, SimulatedStore
-from tests.jobs.simulation.observer import Observer, Run
+from tests.jobs.simulation.observer import NOT_STORED, Observer, Run
 from tests.jobs.simulation.processes import Process, Timeline
-from tests.jobs.simulation.service import Service
-from tests.jobs.simulation.workload import DAY_S, JOBS, Application
+from tests.jobs.simulation.service import Service, TooManyRequests
+from tests.jobs.simulation.workload import DAY_S, JOBS, LARGE_BYTES, Application
 
 COMMON = ("kills", "freezes", "partitions", "lost messages", "service errors", "deployment", "commands")
 FAULTS = ("common", "store crash", "lost writes", "worker's clock", "store's clock", "no workers")
@@ -49,6 +50,7 @@ SHRUNK = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
     "attempt.loops.PAUSE_AFTER_MISSES": (2, 4),
+    "attempt.loops.RECORD_VALUE_MAX_BYTES": SPARE_BYTES + 3 * LARGE_BYTES,
     "attempt.loops.YIELD_AFTER_S": 2.0,
 }
 SHRUNK_FOR_DELAYS = {"storage.job_storage.SOON_S": 4.0, "sweep.SOON_S": 4.0, "worker.dispatcher.PROMOTE_S": 2.5}
@@ -61,6 +63,7 @@ class World:
 
     Attributes:
         submitted: when the submission of each run was first confirmed.
+        due: the time for which each delayed run was submitted.
         cancelled: the runs that an operator has tried to cancel.
         forgotten: the submitted runs whose ids the store need not remember.
         erased: the idempotency keys of the duplicates whose records the store has lost.
@@ -88,9 +91,11 @@ class World:
         if "billing" in names and "booking" not in names and not jobs:
             names.append("booking")
         self.application = Application(timeline, self.service, names, draw.choice((60.0, 7 * DAY_S, 7 * DAY_S)))
+        self.application.limits.undisturbed = fault == "common" and {*self.common} <= {"service errors", "deployment"}
         self.version = 1
         self.numbers = itertools.count()
         self.submitted: dict[Run, float] = {}
+        self.due: dict[Run, float] = {}
         self.cancelled: set[Run] = set()
         self.forgotten: set[Run] = set()
         self.erased: set[str] = set()
@@ -128,7 +133,7 @@ class World:
                     break
             else:
                 observer.stuck.append(f"a process is in a busy loop at {self.timeline.now:.1f}")
-            observer.unsafe += self.timeline.crashes
+            observer.unsafe += [*self.timeline.crashes, *self.application.limits.violations]
         return observer
 
     # Processes.
@@ -300,7 +305,8 @@ class _Trace(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         self._timeline.note(f"{getattr(asyncio._get_running_loop(), 'name', '')} logs {record.getMessage()}")
         error = record.exc_info[1] if record.exc_info else None
-        if error is not None and not isinstance(error, (tenure.NotDone, TimeoutError, tenure.CoordinationError)):
+        expected = (tenure.NotDone, TooManyRequests, TimeoutError, tenure.CoordinationError)
+        if error is not None and not isinstance(error, expected) and NOT_STORED not in str(error):
             self._timeline.crashes.append(self.format(record))
 
 
