@@ -16,6 +16,7 @@ USES = {
     "import tenure.integrations.django": ("django", "django"),
     "import tenure.integrations.flask": ("flask", "flask"),
     "import tenure.integrations.opentelemetry": ("opentelemetry", "opentelemetry"),
+    "import tenure.integrations.sentry": ("sentry_sdk", "sentry"),
     "import tenure.integrations.starlette": ("starlette", "starlette"),
     "tenure.observe.metrics.PrometheusMetrics()": ("prometheus_client", "prometheus"),
 }

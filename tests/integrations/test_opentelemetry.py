@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import runpy
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import tenure
 from tenure.observe.listeners import flush
+from tenure.testing import FakeCoordinator
 from tests.docs.markdown import examples
+from tests.jobs.support_jobs import DAY, pages, stored
+from tests.observe.support_observers import Form, observing
+from tests.observe.support_observers import form as form
 
 pytest.importorskip("opentelemetry.sdk")
 
@@ -58,6 +63,82 @@ def test_metrics_are_counted_and_names_are_omitted() -> None:
     assert found["tenure.elections"].attributes == {"result": "elected"}
     assert found["tenure.elections"].value == 1  # type: ignore[union-attr]
     assert found["tenure.held_seconds"].count == 1  # type: ignore[union-attr]
+
+
+class Traced:
+    def __init__(self) -> None:
+        self._exporter, provider = InMemorySpanExporter(), TracerProvider()
+        provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.listener, self.span = TracingListener(provider), provider.get_tracer("shop").start_as_current_span
+
+    def named(self, name: str) -> list[Any]:
+        return [span for span in self._exporter.get_finished_spans() if span.name == name]
+
+
+def test_spans_of_user_code_are_children_of_their_step_and_item(tenure_local: tenure.Coordinator, form: Form) -> None:
+    traced = Traced()
+
+    async def job(run: Any, item: int) -> None:
+        async def charge(key: str) -> None:
+            with traced.span(f"request {item}"):
+                pass
+
+        await form.step(run, "charge", charge)
+        with traced.span(f"query {item}"):
+            pass
+
+    with observing(traced.listener), traced.span("caller"):
+        form.run(tenure_local, job, each=pages([1, 2]), item_concurrency=2)
+    attempts, steps = (
+        {span.attributes["tenure.item"]: span for span in traced.named(name)} for name in ("job job", "step charge")
+    )
+    for item in "12":
+        (request,), (query,) = traced.named(f"request {item}"), traced.named(f"query {item}")
+        assert (request.parent, attempts[item].parent) == (steps[item].context, None)
+        assert steps[item].parent == query.parent == attempts[item].context
+    assert dict(steps["1"].attributes) == {
+        "tenure.job": "job",
+        "tenure.run_id": "a",
+        "tenure.item": "1",
+        "tenure.attempt": 1,
+        "tenure.step": "charge",
+        "tenure.result": "done",
+    }
+
+
+def test_attempts_link_to_the_submitter_also_after_an_item_is_split_off(tenure_local: tenure.Coordinator) -> None:
+    traced = Traced()
+    job = tenure.job(tenure_local, "job", each=pages([1]), backoff=(0, 0))(lambda run, item: 1 / (run.attempt - 1))
+    with observing(traced.listener):
+        with traced.span("request"):
+            job.submit("a")
+        assert (job.run("a").state, job.run("a:1").state) == ("done", "done")
+    (request,), (failed, done) = traced.named("request"), traced.named("job job")
+    assert [link.context.span_id for span in (failed, done) for link in span.links] == [request.context.span_id] * 2
+    assert (failed.status.is_ok, failed.events[0].name, done.status.is_ok) == (False, "exception", True)
+    assert stored(tenure_local).traceparent is None
+
+
+def test_spans_of_a_hung_call_end_at_the_timeout(tenure_fake: FakeCoordinator, form: Form) -> None:
+    traced = Traced()
+
+    async def job(run: Any) -> None:
+        await form.step(run, "charge", lambda key: form.hang(tenure_fake, 60), key_ttl=DAY)
+
+    with observing(traced.listener):
+        form.run(tenure_fake, job, timeout=60)
+    spans = traced.named("step charge") + traced.named("job job")
+    assert [span.attributes["tenure.result"] for span in spans] == ["timeout", "timeout"]
+
+
+def test_metrics_cover_jobs(tenure_local: tenure.Coordinator) -> None:
+    reader = InMemoryMetricReader()
+    with observing(OpenTelemetryMetrics(MeterProvider([reader]))):
+        tenure.job(tenure_local, "job")(lambda run: run.step("mail", str)).run("a")
+    data = reader.get_metrics_data()
+    assert data is not None
+    found = {metric.name: metric.data.data_points[0] for metric in data.resource_metrics[0].scope_metrics[0].metrics}
+    assert found["tenure.job_steps"].attributes == {"job_name": "job", "step": "mail", "result": "done"}
 
 
 def test_the_program_of_the_page_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -144,7 +144,7 @@ def test_latch_callback_that_raises_is_counted_while_the_latch_leads() -> None:
 
 def test_every_metric_has_its_labels_named() -> None:
     kinds = {**COUNTERS, **HISTOGRAMS}
-    assert all("name" in labels and says.endswith(".") for labels, says in kinds.values())
+    assert all(labels[0] in ("name", "job_name") and says.endswith(".") for labels, says in kinds.values())
     metrics = MemoryMetrics()
     with pytest.raises(UsageError, match="held_seconds"):
         metrics.observed("elections")

@@ -42,6 +42,17 @@ def opentelemetry() -> None:
     lead_with(TracingListener(), OpenTelemetryMetrics())
 
 
+def sentry() -> None:
+    import sentry_sdk
+
+    from tenure.integrations.sentry import TenureIntegration
+
+    sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[TenureIntegration()], before_send=lambda *_: ran.set())
+    with tenure.connect() as coordinator:
+        tenure.job(coordinator, "job")(lambda run: 1 / 0).run("a")
+    assert ran.is_set()
+
+
 def apscheduler() -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 

@@ -1,25 +1,33 @@
-"""OpenTelemetry: a span for each run, and the metrics of electors."""
+"""OpenTelemetry: spans and metrics for electors and jobs."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import AbstractContextManager
+from weakref import WeakKeyDictionary
 
 from tenure.core.runtime.extras import extra
+from tenure.observe.jobs import JobCall, JobCallResult, JobObserver
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
 
 with extra("opentelemetry"):
     from opentelemetry import metrics, trace
-    from opentelemetry.trace import Span, StatusCode
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Link, Span, SpanKind, StatusCode
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 __all__ = ["OpenTelemetryMetrics", "TracingListener"]
 
 
-class TracingListener(ElectionListener):
-    """A span for each time that this process leads: from the grant to the release, or to the loss.
+class TracingListener(ElectionListener, JobObserver):
+    """Spans for electors and jobs.
 
-    Its name is ``lead``; its attributes are ``tenure.name``, ``tenure.token``, ``tenure.slot`` and ``tenure.ended``. It stands on its own:
-    spans that your function opens are no children of it.
+    As a listener of an elector, it records a span ``lead`` from each grant to the release or the loss, with the attributes
+    ``tenure.name``, ``tenure.token``, ``tenure.slot`` and ``tenure.ended``. The spans of your function are not its children.
+
+    As an observer of jobs, it starts a trace for each attempt, with a link to the span that submitted the run. Each step is a child of
+    its attempt, and the spans of your code are children of the current step or attempt.
 
     Args:
         provider: None: the global tracer provider.
@@ -28,6 +36,8 @@ class TracingListener(ElectionListener):
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("tenure", tracer_provider=provider)
         self._open: dict[str, Span] = {}
+        self._calls: WeakKeyDictionary[JobCall, Span] = WeakKeyDictionary()
+        self._propagator = TraceContextTextMapPropagator()
 
     def on_elected(self, event: ElectionEvent) -> None:
         if event.token is not None:
@@ -59,9 +69,41 @@ class TracingListener(ElectionListener):
             span.set_attribute("tenure.ended", str(event.reason))
             span.end()
 
+    def traceparent(self) -> str | None:
+        headers: dict[str, str] = {}
+        self._propagator.inject(headers)
+        return headers.get("traceparent")
+
+    def around_call(self, call: JobCall) -> AbstractContextManager[object]:
+        fields = {"job": call.job, "run_id": call.run_id, "item": call.item, "attempt": call.attempt, "step": call.step}
+        attributes = {f"tenure.{name}": value for name, value in fields.items() if isinstance(value, (str, int))}
+        if call.kind == "step":
+            span = self._tracer.start_span(f"step {call.step}", attributes=attributes)
+        else:
+            # The empty context keeps it out of the trace that was active when the worker was started.
+            name = f"{'job' if call.kind == 'attempt' else call.kind} {call.job}"
+            span = self._tracer.start_span(name, Context(), SpanKind.CONSUMER, attributes, self._links(call))
+        self._calls[call] = span
+        return trace.use_span(span)
+
+    def _links(self, call: JobCall) -> list[Link]:
+        extracted = self._propagator.extract({"traceparent": call.traceparent or ""})
+        submitter = trace.get_current_span(extracted).get_span_context()
+        return [Link(submitter)] if submitter.is_valid else []
+
+    def on_call_ended(self, result: JobCallResult) -> None:
+        if (span := self._calls.pop(result.call, None)) is None:
+            return
+        span.set_attribute("tenure.result", result.outcome)
+        if result.outcome in ("failed", "timeout", "in_doubt", "interrupted"):
+            span.set_status(StatusCode.ERROR, result.outcome)
+        if result.error is not None:
+            span.record_exception(result.error)
+        span.end()
+
 
 class OpenTelemetryMetrics(Metrics):
-    """The metrics of electors (``tenure.observe.metrics``), under names such as ``tenure.elections``.
+    """The metrics of electors and jobs (``tenure.observe.metrics``), under names such as ``tenure.elections``.
 
     Args:
         provider: None: the global meter provider.

@@ -21,6 +21,7 @@ from tenure.jobs.records import Owner, Registration, StoredRun
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, run_lease_name, slot
 from tenure.jobs.values import RunId, id_text, pack
+from tenure.observe.jobs import submitter_traceparent
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # A caller is not notified, so it polls for a pause this often.
@@ -57,6 +58,7 @@ def new_run(
         raise UsageError(f"the id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
     run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
     run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+    run.traceparent = submitter_traceparent()
     if at is not None and delay is not None:
         raise UsageError("at and delay were both passed", "pass only one of them")
     if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):

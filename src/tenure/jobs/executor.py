@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError
@@ -16,9 +17,11 @@ from tenure.jobs.attempt.loops import Loop
 from tenure.jobs.attempt.supervisor import AttemptSupervisor, supervising
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
+from tenure.jobs.logs import call_of
 from tenure.jobs.records import Cursor, Owner, StoredRun
 from tenure.jobs.storage import JobStorage, is_queued, run_lease_name, slot
 from tenure.jobs.times import run_id
+from tenure.observe.jobs import log_fields
 
 log = logging.getLogger(__name__)
 
@@ -175,13 +178,16 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
         states.mark_suspect(run, await storage.losses())
         async with supervising(claim, loop=_is_loop(job, run)) as supervisor:
             ended = await _execute(supervisor, lost_attempt, took_over)
-            work = run.current
-            await claim.end(ended.transition if ended else states.completed(), ended.cause if ended else None)
-            if ended is not None:
-                await supervisor.notify_failure(work, ended)
+            if ended is None:
+                await claim.end(states.completed())
+            else:
+                await supervisor.notify_failure(run.current, ended, partial(claim.end, ended.transition, ended.cause))
     except ClaimLost as lost:
         hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason == LossReason.PAUSED else ""
-        log.warning("job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint)
+        log.warning(
+            "job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint,
+            extra=log_fields(call_of(run, run.current)),
+        )  # fmt: skip
         if run.single_attempt and run.state == "done":
             await _report_late_success(claim)
         return Disposition("attempted")

@@ -173,6 +173,7 @@ class StoredRun(Stored):
         suspect_since: the store may have lost writes about this run from this time on.
         checked_until: possible losses up to this time are already reflected in ``suspect_since``.
         copied: the record is part of a logical copy of the store, and no operator has confirmed that the run should continue here.
+        traceparent: the W3C trace context in which it was submitted.
     """
 
     id: str
@@ -212,6 +213,7 @@ class StoredRun(Stored):
     suspect_since: float | None = None
     checked_until: float = 0.0
     copied: bool = False
+    traceparent: str | None = None
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
 
     def __post_init__(self) -> None:

@@ -30,6 +30,9 @@ Event = Literal[
     "cancelled",
 ]
 
+FAILURES: Final[tuple[Event, ...]] = ("attempt_failed", "rejected")
+"""The events with which a worker reports that an attempt has failed."""
+
 _CLAIMED: Final[tuple[State, ...]] = ("running", "in_doubt")
 _OPEN: Final[tuple[State, ...]] = ("scheduled", "ready", "running", "waiting", "in_doubt", "failed")
 SOURCES: Final[dict[Event, tuple[State, ...]]] = {
@@ -288,6 +291,7 @@ def _finish(run: StoredRun, now: float) -> None:
     unknown = [Work(work.item, dict([found])) for work in works if (found := work.open_step())]
     run.ended, run.args, run.work, run.split = now, [], unknown or [Work()], None
     run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
+    run.traceparent = None
 
 
 def summary(run: StoredRun) -> Summary:
@@ -373,6 +377,7 @@ def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: fl
             token=run.token,
             suspect_since=run.suspect_since,
             checked_until=run.checked_until,
+            traceparent=run.traceparent,
             job=run.job,
         )
         apply(split, unfinished, now)

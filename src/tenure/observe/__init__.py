@@ -1,4 +1,4 @@
-"""See what your electors do: listeners, and the history and metrics that are built on them."""
+"""See what your electors and jobs do: listeners and observers, and the history and metrics that are built on them."""
 
 from tenure.observe.history import (
     History,
@@ -12,6 +12,15 @@ from tenure.observe.history import (
     overlaps,
     takeovers,
 )
+from tenure.observe.jobs import (
+    JobCall,
+    JobCallResult,
+    JobFailure,
+    JobLogFilter,
+    JobObserver,
+    add_job_observer,
+    remove_job_observer,
+)
 from tenure.observe.listeners import ElectionEvent, ElectionListener, flush
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS, MemoryMetrics, Metrics, Observed, PrometheusMetrics
 
@@ -22,6 +31,11 @@ __all__ = [
     "ElectionListener",
     "History",
     "HistorySink",
+    "JobCall",
+    "JobCallResult",
+    "JobFailure",
+    "JobLogFilter",
+    "JobObserver",
     "LoggingSink",
     "MemoryMetrics",
     "MemorySink",
@@ -32,7 +46,9 @@ __all__ = [
     "RunRecord",
     "SQLiteSink",
     "Takeover",
+    "add_job_observer",
     "flush",
     "overlaps",
+    "remove_job_observer",
     "takeovers",
 ]

@@ -1,7 +1,8 @@
-"""Metrics of electors: what is counted and measured, and where it goes."""
+"""Metrics of electors and jobs: what is counted and measured, and where it goes."""
 
 from __future__ import annotations
 
+import functools
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
@@ -11,6 +12,7 @@ from typing import Any, Final, Literal, get_args
 
 from tenure.core.errors import LossReason, UsageError
 from tenure.core.runtime.extras import extra
+from tenure.observe.jobs import JobCallResult, JobFailure, JobObserver
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 
 __all__ = ["COUNTERS", "HISTOGRAMS", "MemoryMetrics", "Metrics", "Observed", "PrometheusMetrics"]
@@ -27,6 +29,12 @@ COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "nearly_over": (("name",), "Warnings that a lease without auto_extend had passed 80 % of its time under its work."),
     "unled": (("name",), "Runs without a lease, by failure_mode run_anyway."),
     "listener_errors": (("name",), "Calls of listeners that raised."),
+    "job_attempts": (
+        ("job_name", "result"),
+        "Calls of a job's function that ended, by result. A loop makes one for each item.",
+    ),
+    "job_steps": (("job_name", "step", "result"), "Steps that ended, by result, except those that were already done."),
+    "job_errors": (("job_name", "state"), "Failed attempts, by what became of the run: waiting, failed, in_doubt."),
 }
 #: The histograms, in seconds.
 HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
@@ -35,7 +43,12 @@ HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         "From the call to the grant, or to its end without one: elected, skipped, unavailable, given_up.",
     ),
     "held_seconds": (("name",), "From the grant to the end of the work."),
+    "job_attempt_seconds": (("job_name",), "The duration of a call of a job's function."),
+    "job_step_seconds": (("job_name", "step"), "The duration of a step, including its writes to the backend."),
 }
+# The names of jobs and steps may be built from data, so labels show only this many of them.
+JOB_NAMES_MAX: Final = 200
+STEP_NAMES_MAX: Final = 25
 # Latches hold the longest.
 BUCKETS: Final = (
     0.001,
@@ -57,8 +70,12 @@ BUCKETS: Final = (
 )
 
 
-class Metrics(ElectionListener, ABC):
-    """A listener that counts and measures runs. To send the numbers elsewhere, derive a class with ``count`` and ``observe``."""
+class Metrics(ElectionListener, JobObserver, ABC):
+    """Counts and measures runs, as a listener of electors or as an observer of jobs.
+
+    To send the numbers elsewhere, derive a class with ``count`` and ``observe``. Jobs call these on their own threads, so they must be
+    thread-safe and must not block.
+    """
 
     @abstractmethod
     def count(self, metric: str, labels: Mapping[str, str], amount: int) -> None:
@@ -101,6 +118,32 @@ class Metrics(ElectionListener, ABC):
     def _election(self, event: ElectionEvent, result: str) -> None:
         self.count("elections", {"name": event.name, "result": result}, 1)
         self.observe("wait_seconds", {"name": event.name, "result": result}, event.waited)
+
+    def on_call_ended(self, result: JobCallResult) -> None:
+        call = result.call
+        if call.kind in ("attempt", "step"):
+            labels = self._job_labels(call.job, call.step)
+            self.count(f"job_{call.kind}s", {**labels, "result": result.outcome}, 1)
+            self.observe(f"job_{call.kind}_seconds", labels, result.seconds)
+
+    def on_job_failure(self, failure: JobFailure) -> None:
+        self.count("job_errors", {**self._job_labels(failure.call.job, None), "state": failure.state}, 1)
+
+    @functools.cached_property
+    def _steps_by_job(self) -> dict[str, set[str]]:
+        return {}
+
+    def _job_labels(self, job: str, step: str | None) -> dict[str, str]:
+        """This takes no lock, so concurrent calls can exceed a limit by a few names."""
+        known = self._steps_by_job
+        if job not in known and len(known) >= JOB_NAMES_MAX:
+            job = OTHER
+        steps = known.setdefault(job, set())
+        if step is None:
+            return {"job_name": job}
+        if len(steps) < STEP_NAMES_MAX:
+            steps.add(step)
+        return {"job_name": job, "step": step if step in steps else OTHER}
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +264,8 @@ class PrometheusMetrics(Metrics):
             for each.
         names: the label ``name``. Prometheus keeps every series, and names may contain data of users. ``"omit"``: no such label. A
             collection of stored names: these, and ``(other names)`` for the rest. ``"hash"``: eight hexadecimal digits instead of
-            each name; anyone who guesses a name can check the guess. ``"all"``: the names themselves.
+            each name; anyone who guesses a name can check the guess. ``"all"``: the names themselves. It does not apply to the
+            label ``job_name``.
 
     Raises:
         UsageError: the package is missing, or a bad argument.

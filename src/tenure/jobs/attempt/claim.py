@@ -20,6 +20,7 @@ from tenure.jobs.errors import NonRetryableError
 from tenure.jobs.records import Owner, StoredRun
 from tenure.jobs.states import Transition
 from tenure.jobs.storage import JobStorage, run_lease_name, slot
+from tenure.observe.jobs import JobCall
 
 
 class EndAttempt(BaseException):
@@ -29,19 +30,23 @@ class EndAttempt(BaseException):
         cause: what the user's code has raised.
         refused: the service has refused a call, which certainly had no effect.
         retry_after: how many seconds the service has asked to wait.
-        reported: ``on_error`` has already been called for it.
+        reported: the observers and ``on_error`` have already been told about it.
+        timed_out: the call took longer than the job's timeout.
+        call, step: where it has happened, if that was in the user's code.
     """
 
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
         super().__init__(transition.error)
         self.transition, self.cause = transition, cause
-        self.refused = self.reported = False
+        self.refused = self.reported = self.timed_out = False
+        self.call: JobCall | None = None
+        self.step: str | None = None
         self.retry_after: float | None = None
 
     @property
     def exception(self) -> BaseException | None:
         """Why the attempt has failed, also if nothing has raised. None if it has not failed."""
-        if self.cause is not None or self.transition.event not in ("attempt_failed", "rejected"):
+        if self.cause is not None or self.transition.event not in states.FAILURES:
             return self.cause
         return (NonRetryableError if self.transition.event == "rejected" else RuntimeError)(self.transition.error)
 

@@ -20,10 +20,13 @@ from tenure.electors import context
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, check
+from tenure.jobs.attempt.observation import Observation
 from tenure.jobs.attempt.views import AsyncLeaseView, LeaseView, Viewed, ViewedResource, ViewState
 from tenure.jobs.definition import NeverRan
 from tenure.jobs.errors import NonRetryableError, NotDone
+from tenure.jobs.logs import call_of
 from tenure.jobs.records import StoredRun, Work, describe, traceback_of
+from tenure.observe.jobs import CallKind
 
 # Besides a step's result, the record needs room for its intents, an error, a traceback and the failed attempts.
 SPARE_BYTES: Final = 12_288
@@ -53,13 +56,16 @@ class Invocation:
         writes: how many of its writes have been confirmed.
     """
 
-    def __init__(self, claim: Claim, work: Work, body: Body, timeout: float | None, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, claim: Claim, work: Work, body: Body, timeout: float | None, clock: Callable[[], float], kind: CallKind
+    ) -> None:
         self.claim, self.job, self.storage, self.token = claim, claim.job, claim.storage, claim.token
         self.published = work
         self.run = self._run_with(_copy_of(work))
         self.fits: Callable[[Work], bool] = lambda work: True
         self.stack: Callable[[], list[FrameType]] = list
         self.context = contextvars.copy_context()
+        self.observation = Observation(call_of(claim.run, work, kind), clock)
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
         self.finished = self.withdrawn = self.shielded = False
@@ -91,7 +97,8 @@ class Invocation:
             context.push(lease)
         try:
             self.check_not_withdrawn()
-            outcome: BaseException | None = await self._body(self)
+            with self.observation.around(self.observation.call):
+                outcome: BaseException | None = await self._body(self)
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -111,6 +118,7 @@ class Invocation:
             self.finished = True
         self.job.abandoned.discard(self)
         self._end_views(LossReason.RELEASED, "")
+        self.observation.end(self.outcome)
 
     def check(self) -> None:
         """Raises ClaimLost if this call must not begin anything any more."""
@@ -196,7 +204,12 @@ class Invocation:
             for frame in reversed(self.stack()):
                 line = frame.f_lineno or frame.f_code.co_firstlineno
                 error.__traceback__ = TracebackType(error.__traceback__, frame, frame.f_lasti, line)
-            self.withdraw(lambda: self._failure(self._run_with(self.published), error))
+            self.withdraw(lambda: self._timed_out(error))
+
+    def _timed_out(self, error: TimeoutError) -> EndAttempt:
+        ended = self._failure(self._run_with(self.published), error)
+        ended.timed_out = True
+        return ended
 
     def withdraw(self, outcome: Callable[[], BaseException]) -> None:
         """Decide the outcome now, unless the call has finished."""
@@ -205,6 +218,7 @@ class Invocation:
                 return
             self.withdrawn, self.outcome = True, outcome()
         self._end_views(LossReason.EXPIRED, str(self.outcome))
+        self.observation.end(self.outcome)
 
     def _end_views(self, reason: LossReason, detail: str) -> None:
         for state in self._states:

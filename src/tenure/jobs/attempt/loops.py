@@ -189,7 +189,7 @@ class Loop:
         if self._careful:
             await self._claim.save()
         work = run.current if run.current.item is None else Work(attempts=1)
-        self._fetching = self._supervisor.prepare(replace(work), next_page(states.position(run), self._page))
+        self._fetching = self._supervisor.prepare(replace(work), next_page(states.position(run), self._page), "each")
         self._supervisor.start(self._fetching)
 
     def _resume(self, work: Work) -> None:
@@ -286,12 +286,14 @@ class Loop:
         return throttled
 
     async def _split_off(self, work: Work, ended: EndAttempt) -> None:
+        async def save() -> None:
+            assert run.split is not None
+            await self._claim.save()
+            self._storage.report(run.split, work, ended.transition.event, ended.cause)
+            await self._create_split_run()
+
         run = self._run
-        assert run.split is not None
-        await self._claim.save()
-        self._storage.report(run.split, ended.transition.event, ended.cause)
-        await self._create_split_run()
-        await self._supervisor.notify_failure(work, ended)
+        await self._supervisor.notify_failure(work, ended, save)
         if ended.retry_after is not None:
             raise self._throttled(ended)
         if ended.refused:

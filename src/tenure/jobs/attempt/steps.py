@@ -27,6 +27,7 @@ from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent,
 from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.values import item_key, pack, unpack
+from tenure.observe.jobs import log_fields
 
 log = logging.getLogger(__name__)
 
@@ -133,7 +134,8 @@ class Steps:
             terms = self._checked(request)
             step = invocation.run.current.steps.get(name)
             if step is None or not step.done:
-                step = await self._finish(terms)
+                with invocation.observation.around_step(name):
+                    step = await self._finish(terms)
             if not step.result_missing:
                 return unpack(step.result)
             return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, terms)
@@ -313,7 +315,7 @@ class Steps:
             self._unstored[name] = value
             if name not in job.warned_steps:
                 job.warned_steps.add(name)
-                log.warning("job.result_not_stored name=%s step=%s error=%s", job.name, name, error)
+                log.warning("job.result_not_stored name=%s step=%s error=%s", job.name, name, error, extra=log_fields())
             return Resolution(True, "worker", now, result_missing=True)
 
     async def _fetch_again(self, step: Step, terms: _Terms) -> object:
@@ -384,7 +386,7 @@ class _Call:
                     if not (error.retryable or error.applied == "unknown") or storage.monotonic() > until:
                         log.error(
                             "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
-                            call.job, call.id, call.step, call.key, outcome and outcome.done, error,
+                            call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
                         )  # fmt: skip
                         return None
                 await storage.sleep(min(job.lease_time / 10, 1.0))
@@ -400,7 +402,9 @@ class _Call:
         if late or (may_have_happened and stands is not None and not stands.done):
             await self._list_duplicate()
         elif stands is not None and stands.done and not may_have_happened:
-            log.error("job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
+            log.error(
+                "job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
+            )
         for id in self._run_ids() if outcome is not None else ():
             await storage.wake_if_resolved(run.job, id)
 
@@ -421,7 +425,9 @@ class _Call:
     async def _list_duplicate(self) -> None:
         storage, call = self._storage, self._duplicate
         await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
-        log.error("job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key)
+        log.error(
+            "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
+        )
 
 
 def unreached(run: StoredRun, name: str) -> EndAttempt:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from tenure.core.errors import CoordinationError
@@ -14,7 +14,9 @@ from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.lanes import InlineLanes, Lanes, TaskLanes, ThreadLanes
+from tenure.jobs.logs import call_of
 from tenure.jobs.records import Work
+from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 
 log = logging.getLogger(__name__)
 
@@ -50,9 +52,9 @@ class AttemptSupervisor:
         self._writes, self._heard_at = claim.writes, self.lanes.clock()
         claim.on_cancelled = self.lanes.wake
 
-    def prepare(self, work: Work, body: Body, timeout: float | None = None) -> Invocation:
+    def prepare(self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None) -> Invocation:
         """``timeout`` applies if the job has none."""
-        return Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.lanes.clock)
+        return Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.lanes.clock, kind)
 
     def start(self, invocation: Invocation) -> None:
         self.lanes.start(invocation)
@@ -67,16 +69,28 @@ class AttemptSupervisor:
         assert invocation.outcome is None or isinstance(invocation.outcome, EndAttempt)
         return invocation.outcome
 
-    async def notify_failure(self, work: Work, ended: EndAttempt) -> None:
-        """Call the job's ``on_error`` if the attempt of this work has failed, and wait for it."""
-        job = self.claim.job
-        if ended.reported or (exception := ended.exception) is None:
-            return
-        if ended.transition.failure:
+    async def notify_failure(
+        self, work: Work, ended: EndAttempt, save: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """If the attempt of this work has failed, tell the observers, and call the job's ``on_error`` and wait for it.
+
+        ``save`` is awaited in any case, between the two. So the observers hear of an exception even if it cannot be saved, and
+        ``on_error`` finds the run in its new state.
+        """
+        job, exception = self.claim.job, None if ended.reported else ended.exception
+        if exception is not None:
+            failure = JobFailure(
+                ended.call or call_of(self.claim.run, work), ended.step, exception, ended.transition.state
+            )
+            for each in observers():
+                each.call("on_job_failure", failure)
+        if save is not None:
+            await save()
+        if exception is not None and ended.transition.failure:
             job.probe_failure(exception, ended.transition.state == "waiting")
-        if job.on_error is None:
+        if job.on_error is None or exception is None:
             return
-        self.start(invocation := self.prepare(work, error_handler(exception), ON_ERROR_TIMEOUT_S))
+        self.start(invocation := self.prepare(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S))
         await self.next_ended(only=invocation)
         if isinstance(outcome := invocation.outcome, EndAttempt):
             log.error(
@@ -85,6 +99,7 @@ class AttemptSupervisor:
                 self.claim.run.id,
                 outcome,
                 exc_info=outcome.cause,
+                extra=log_fields(invocation.observation.call),
             )
             job.probe_failure(outcome.exception or exception, False)
 
@@ -118,8 +133,10 @@ class AttemptSupervisor:
         if not invocation.finished:
             await self.lanes.interrupt(invocation, withdraw)
         self._forget(invocation)
-        if not isinstance(invocation.outcome, (EndAttempt, ClaimLost)) and invocation.outcome is not None:
-            raise invocation.outcome
+        if isinstance(outcome := invocation.outcome, EndAttempt):
+            outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
+        elif outcome is not None and not isinstance(outcome, ClaimLost):
+            raise outcome
         return invocation
 
     def _forget(self, invocation: Invocation) -> None:
@@ -130,7 +147,13 @@ class AttemptSupervisor:
             if abandoned := not invocation.finished:
                 job.abandoned.add(invocation)
         if abandoned:
-            log.warning("job.abandoned name=%s id=%s hung_calls=%d", job.name, self.claim.run.id, len(job.abandoned))
+            log.warning(
+                "job.abandoned name=%s id=%s hung_calls=%d",
+                job.name,
+                self.claim.run.id,
+                len(job.abandoned),
+                extra=log_fields(invocation.observation.call),
+            )
 
     async def _poll_for_cancel(self) -> None:
         claim, now = self.claim, self.lanes.clock()

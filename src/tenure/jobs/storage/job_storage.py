@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import struct
 from collections import defaultdict, deque
@@ -18,6 +17,7 @@ from tenure.core.errors import CoordinationError, Unavailable, VersionConflictEr
 from tenure.core.values import Record
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable, decode
+from tenure.jobs.logs import log_transition
 from tenure.jobs.records import (
     HISTORY_LENGTH,
     Control,
@@ -33,13 +33,12 @@ from tenure.jobs.records import (
     StoredRun,
     Summary,
     Swept,
+    Work,
     WorkerRecord,
 )
 from tenure.jobs.storage.access import Access, Persistence, readable
 from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
 from tenure.jobs.storage.messages import Message, ready_message
-
-log = logging.getLogger(__name__)
 
 # A run that is due within this time has its entry in the queue.
 SOON_S: Final = 120.0
@@ -154,7 +153,7 @@ class JobStorage(Access):
         cause: BaseException | None = None,
     ) -> None:
         """Apply a transition, save the run and report it. Raises as ``save``."""
-        entry, had_owner = run.entry, run.owner is not None
+        entry, had_owner, work = run.entry, run.owner is not None, run.current
         states.apply(run, transition, self.now())
         if run.finished:
             # The retention counts from here, so a clock that is behind must not shorten it.
@@ -165,28 +164,16 @@ class JobStorage(Access):
             await self.save(run, persist)
         else:
             await self._enqueue(run, True, persist)
-        self.report(run, transition.event, cause)
+        self.report(run, work, transition.event, cause)
         if entry is not None and entry != run.entry:
             # If this fails, a worker or the next sweep deletes it.
             with contextlib.suppress(CoordinationError):
                 await self._delete(entry)
 
-    def report(self, run: StoredRun, event: states.Event, cause: BaseException | None = None) -> None:
+    def report(self, run: StoredRun, work: Work, event: states.Event, cause: BaseException | None = None) -> None:
         """Log a transition that has been saved, and note a finished run for the history."""
-        job, id, attempts = run.job, run.id, run.current.attempts
         self.note_for_history(run)
-        if event in ("claimed", "requeued"):
-            return
-        if run.state == "failed":
-            log.error("job.failed name=%s id=%s attempts=%d error=%s", job, id, attempts, run.error, exc_info=cause)
-        elif run.state == "in_doubt":
-            log.error("job.in_doubt name=%s id=%s error=%s", job, id, run.error, exc_info=cause)
-        elif run.state == "waiting":
-            log.warning("job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, run.error, exc_info=cause)
-        elif run.state == "done":
-            log.info("job.done name=%s id=%s", job, id)
-        elif run.state == "cancelled":
-            log.info("job.cancelled name=%s id=%s", job, id)
+        log_transition(run, work, event, cause)
 
     def note_for_history(self, run: StoredRun) -> None:
         """If the run has finished, the next ``record_history`` adds it, unless the history has it already."""
@@ -259,7 +246,16 @@ class JobStorage(Access):
             replace(each, steps={name: replace(step, result=None) for name, step in each.steps.items()})
             for each in run.work
         ]
-        copy = replace(run, entry=None, args=[], work=work, split=None, traceback=None, failures=run.failures[-1:])
+        copy = replace(
+            run,
+            entry=None,
+            args=[],
+            work=work,
+            split=None,
+            traceback=None,
+            traceparent=None,
+            failures=run.failures[-1:],
+        )
         return await self._try_save(run.entry, Entry(copy, revision=old.version if old else 0), persist=persist)
 
     async def announce(self, run: StoredRun) -> None:

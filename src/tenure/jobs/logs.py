@@ -1,0 +1,41 @@
+"""The log records about a run's transitions, and how log records and observers identify a run."""
+
+from __future__ import annotations
+
+import logging
+
+from tenure.jobs.records import StoredRun, Work
+from tenure.jobs.states import FAILURES, Event
+from tenure.jobs.values import item_text
+from tenure.observe.jobs import FAILURE_FIELD, CallKind, JobCall, log_fields
+
+log = logging.getLogger(__name__)
+
+
+def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:
+    item = None if work.item is None else item_text(work.item)
+    return JobCall(kind, run.job, run.parent or run.id, item, max(1, work.attempt), None, run.traceparent)
+
+
+def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseException | None) -> None:
+    """``work`` is what was in progress, which a finished run no longer has."""
+    if event in ("claimed", "requeued") or (run.state == "done" and not log.isEnabledFor(logging.INFO)):
+        return
+    job, id, attempts, error = run.job, run.id, run.current.attempts, run.error
+    extra = log_fields(call_of(run, work))
+    if event in FAILURES:
+        extra[FAILURE_FIELD] = True
+    if run.state == "failed":
+        log.error(
+            "job.failed name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra
+        )
+    elif run.state == "in_doubt":
+        log.error("job.in_doubt name=%s id=%s error=%s", job, id, error, exc_info=cause, extra=extra)
+    elif run.state == "waiting":
+        log.warning(
+            "job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra
+        )
+    elif run.state == "done":
+        log.info("job.done name=%s id=%s", job, id, extra=extra)
+    elif run.state == "cancelled":
+        log.info("job.cancelled name=%s id=%s", job, id, extra=extra)

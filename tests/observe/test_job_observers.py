@@ -1,0 +1,216 @@
+"""What observers, metrics and log records learn about jobs."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+import tenure
+from tenure.core.errors import UsageError
+from tenure.observe import (
+    JobCall,
+    JobCallResult,
+    JobFailure,
+    JobLogFilter,
+    JobObserver,
+    MemoryMetrics,
+    PrometheusMetrics,
+    add_job_observer,
+)
+from tenure.observe.metrics import JOB_NAMES_MAX, OTHER, STEP_NAMES_MAX
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, stepping, stored
+from tests.observe.support_observers import Form, observing, run_example
+from tests.observe.support_observers import form as form
+
+pytestmark = pytest.mark.fast
+
+
+class Recorder(JobObserver):
+    def __init__(self) -> None:
+        self.ended: list[tuple[str, str | None, str]] = []
+        self.failures: list[JobFailure] = []
+
+    def on_call_ended(self, result: JobCallResult) -> None:
+        self.ended.append((result.call.kind, result.call.step, result.outcome))
+
+    def on_job_failure(self, failure: JobFailure) -> None:
+        self.failures.append(failure)
+
+
+def test_prometheus_counts_each_item_and_step(tenure_local: tenure.Coordinator, form: Form) -> None:
+    async def job(run: Any, item: int) -> None:
+        async def charge(key: str) -> float:
+            return 1 / item
+
+        await form.step(run, "charge", charge, key_ttl=DAY)
+
+    registry = CollectorRegistry()
+    with observing(PrometheusMetrics(registry)):
+        form.run(tenure_local, job, each=pages([0, 1, 2]), item_concurrency=2)
+
+    def value(metric: str, **labels: str) -> float | None:
+        return registry.get_sample_value(f"tenure_job_{metric}", {"job_name": "job", **labels})
+
+    assert [value("attempts_total", result=each) for each in ("done", "failed")] == [2, 1]
+    assert [value("steps_total", step="charge", result=each) for each in ("done", "failed")] == [2, 1]
+    assert (value("attempt_seconds_count"), value("step_seconds_count", step="charge")) == (3, 3)
+    assert value("errors_total", state="waiting") == 1
+
+
+def test_schedule_is_observed(tenure_fake: FakeCoordinator) -> None:
+    metrics = MemoryMetrics()
+    with observing(metrics), JobDriver(tenure.scheduled(tenure_fake, "report", every=60)(str)) as driver:
+        driver.advance(120)
+    assert metrics.counted("job_attempts", job_name="report", result="done") == 2
+
+
+def test_names_built_from_data_make_a_bounded_number_of_series() -> None:
+    metrics = MemoryMetrics()
+    for number in range(STEP_NAMES_MAX + 3):
+        metrics.on_call_ended(JobCallResult(JobCall("step", "job", "a", None, 1, f"step-{number}"), "done", 0.0))
+    for number in range(JOB_NAMES_MAX + 3):
+        metrics.on_call_ended(JobCallResult(JobCall("attempt", f"job-{number}", "a", None, 1), "done", 0.0))
+    assert (metrics.counted("job_steps", step=OTHER), metrics.counted("job_attempts", job_name=OTHER)) == (3, 4)
+
+
+def test_kill_and_doubt_are_no_failures_and_a_finished_step_is_reported_once(tenure_local: tenure.Coordinator) -> None:
+    job = tenure.job(tenure_local, "job", **QUICK)(lambda run: (run.step("first", str), run.step("second", kill)))
+    with observing(seen := Recorder()):
+        crash(job)
+        assert job.run("a").state == "in_doubt"
+    assert seen.failures == []
+    assert seen.ended == [
+        ("step", "first", "done"),
+        ("step", "second", "interrupted"),
+        ("attempt", None, "interrupted"),
+        ("step", "second", "in_doubt"),
+        ("attempt", None, "in_doubt"),
+    ]
+
+
+def test_observers_and_on_error_get_the_same_failures(tenure_local: tenure.Coordinator, form: Form) -> None:
+    async def job(run: Any, item: int) -> None:
+        raise tenure.NotDone(retry_after=60) if item == 2 else tenure.NonRetryableError()
+
+    errors: list[BaseException] = []
+    with observing(seen := Recorder()):
+        form.run(tenure_local, job, each=pages([1, 2]), on_error=lambda run, error: errors.append(error))
+    assert [each.error for each in seen.failures] == errors
+    assert [(each.call.item, each.state) for each in seen.failures] == [("1", "failed"), ("2", "waiting")]
+
+
+def test_observer_hears_of_a_failure_that_cannot_be_saved(tenure_local: tenure.Coordinator) -> None:
+    def function(run: Any) -> None:
+        tenure_local.jobs.cancel("job", "a")
+        raise OSError
+
+    with observing(seen := Recorder()):
+        assert tenure.job(tenure_local, "job")(function).run("a").state == "cancelled"
+    assert [type(each.error) for each in seen.failures] == [OSError]
+
+
+class Broken(JobObserver):
+    def fail(self, *_: object) -> Any:
+        raise SystemExit
+
+    traceparent = around_call = on_call_ended = on_job_failure = fail
+
+
+class Meddling(JobObserver):
+    def traceparent(self) -> str:
+        return "x" * 100_000
+
+    @contextlib.contextmanager
+    def around_call(self, call: JobCall) -> Iterator[None]:
+        with contextlib.suppress(BaseException):
+            yield
+        raise ValueError
+
+
+def test_broken_observer_affects_neither_the_run_nor_other_observers(
+    tenure_local: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def job(run: Any) -> None:
+        async def charge(key: str) -> float:
+            return float(1 / (run.attempt - 1))
+
+        await form.step(run, "charge", charge, key_ttl=DAY)
+
+    with observing(Broken(), Meddling(), seen := Recorder()):
+        assert form.run(tenure_local, job).error == "ZeroDivisionError: division by zero"
+        assert stored(tenure_local).traceparent is None
+        assert form.run(tenure_local, job).state == "done"
+    assert [outcome for _, _, outcome in seen.ended] == ["failed", "failed", "done", "done"]
+    assert caplog.text.count("job.observer_failed") == 5
+
+
+def test_wrong_observer_is_refused() -> None:
+    class Awaiting(JobObserver):
+        async def on_job_failure(self, failure: JobFailure) -> None:  # type: ignore[override]  # the mistake under test
+            pass
+
+    wrong: Any
+    for wrong in (MemoryMetrics, Awaiting()):
+        with pytest.raises(UsageError):
+            add_job_observer(wrong)
+
+
+def test_filter_names_the_run_in_the_users_records(
+    tenure_local: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = logging.getLogger("shop")
+
+    async def mail(key: str) -> None:
+        log.warning("inside")
+
+    async def job(run: Any, item: int) -> None:
+        await form.step(run, "mail", mail)
+        log.warning("after")
+
+    monkeypatch.setattr(caplog.handler, "filters", [JobLogFilter()])
+    form.run(tenure_local, job, each=pages([7, 8]), item_concurrency=2)
+    log.warning("outside")
+    line = logging.Formatter(
+        "{message} {tenure_job} {tenure_run_id} {tenure_item} {tenure_attempt} {tenure_step}", style="{"
+    )
+    assert sorted(line.format(each) for each in caplog.records if each.name == "shop") == [
+        "after job a 7 1 -",
+        "after job a 8 1 -",
+        "inside job a 7 1 mail",
+        "inside job a 8 1 mail",
+        "outside - - - - -",
+    ]
+
+
+def test_own_records_name_the_run_without_the_filter(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "tenure.jobs")
+    stepping(tenure_local, lambda key: 1 / 0, key_ttl=DAY).run("a")
+    stepping(tenure_local, lambda key: object(), key_ttl=DAY).run("a")
+    records = [vars(each) for each in caplog.records if each.name.startswith("tenure.jobs")]
+    assert [
+        (each["msg"].split()[0], each["tenure_job"], each["tenure_run_id"], each["tenure_attempt"]) for each in records
+    ] == [
+        ("job.waiting", "job", "a", 1),
+        ("job.result_not_stored", "job", "a", 2),
+        ("job.done", "job", "a", 2),
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "printed"),
+    [
+        ("job-metrics", '{job_name="welcome",result="done",step="mail"} 1.0'),
+        ("job-logging", "WARNING welcome user-17 the address looks odd"),
+    ],
+)
+def test_example_runs(name: str, printed: str) -> None:
+    assert printed in run_example("docs/monitoring.md", name)
