@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError
+from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
+from tenure.core.lease_state import TIMED_OUT
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.calls import job_function
@@ -31,8 +32,8 @@ PROBE_LEASE_S: Final = 1.0
 # From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
 BACK_OFF_AFTER_DEATHS: Final = 3
 BLOCKED: Final = (
-    "this process stood still for longer than lease_time, as when C code holds the GIL: raise lease_time, or make that "
-    "call in a subprocess"
+    "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the process, "
+    "as C code that holds the GIL does: raise lease_time, or make that call in a subprocess"
 )
 COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
 
@@ -183,7 +184,8 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
             else:
                 await supervisor.notify_failure(run.current, ended, partial(claim.end, ended.transition, ended.cause))
     except ClaimLost as lost:
-        hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason == LossReason.PAUSED else ""
+        # Only the Raft client can tell that the process stood still. On a store, the lease just expires.
+        hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason in TIMED_OUT else ""
         log.warning(
             "job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint,
             extra=log_fields(call_of(run, run.current)),
