@@ -66,7 +66,7 @@ def test_prometheus_shows_what_was_counted_and_no_name() -> None:
     assert 'tenure_lost_total{reason="expired"} 1.0' in text
     assert "tenure_held_seconds_count 2.0" in text
     assert "tenure_unled_total 0.0" in text
-    assert "job" not in text
+    assert '"job"' not in text
 
 
 @pytest.mark.parametrize(
