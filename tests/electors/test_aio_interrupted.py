@@ -12,7 +12,8 @@ import pytest
 import tenure
 import tenure.electors
 from tenure.core.values import Outcome
-from tenure.electors import AsyncLeaderElector
+from tenure.electors import AsyncLeaderElector, cancellation
+from tests.core.test_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, turns, waiting
 
@@ -73,7 +74,8 @@ def test_a_closed_coroutine_releases_without_awaiting() -> None:
 
 
 @pytest.mark.shows("D1")
-def test_an_interrupt_in_the_loop_ends_the_work_before_the_release() -> None:
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeLimitError])
+def test_an_interrupt_in_the_loop_ends_the_work_before_the_release(error: type[BaseException]) -> None:
     coordinator, elector = made()
     held_at_end: list[bool] = []
 
@@ -90,14 +92,43 @@ def test_an_interrupt_in_the_loop_ends_the_work_before_the_release() -> None:
             run.send(None)
             await turns(2)
         # A signal handler may raise like this while the task takes a step.
-        run.throw(KeyboardInterrupt())
+        run.throw(error())
         await turns(10)
-        with pytest.raises(KeyboardInterrupt):
+        with pytest.raises(error):
             run.send(None)
 
     asyncio.run(main())
     assert held_at_end == [True]
     assert coordinator.outcomes == {1: Outcome.CANCELLED}
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_error_of_a_signal_handler_never_leaves_work_running_without_its_lease() -> None:
+    held: list[bool] = []
+
+    async def action(coordinator: Any) -> None:
+        try:
+            await turns(4)
+        finally:
+            await turns(3)
+            held.append("job" in coordinator.held)
+
+    async def main() -> None:
+        coordinator, elector = made()
+        held.clear()
+        try:
+            await elector.run_if_leader("job", action, coordinator)
+        finally:
+            await turns(20)
+            assert not (held and coordinator.held), "the lease was not released after the work"
+
+    for at in range(1, 2000):
+        sources = (cancellation.__file__,)
+        where = interrupted_at(at, lambda: asyncio.run(main()), sources, anywhere=False, error=TimeLimitError)
+        assert all(held), where
+        if not where:
+            break
+    assert at > 20
 
 
 @pytest.mark.shows("D3")

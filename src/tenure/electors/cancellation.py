@@ -26,8 +26,8 @@ Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 log = logging.getLogger(__name__)
 
 _LOST = "the lease was lost"
-# A signal handler may raise the last two while a task takes a step.
-_GIVING_UP = (asyncio.CancelledError, KeyboardInterrupt, SystemExit)
+# The waits in this module raise no errors of their own, but a signal handler may raise any of these while a task takes a step.
+_GIVING_UP = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, Exception)
 
 
 async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: bool) -> None:
@@ -71,8 +71,10 @@ async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bo
     keep_private(task)
     try:
         await attend(run, lease, task, cancels=cancels)
-    except GeneratorExit:
-        _leave(run, lease, task)
+    except BaseException as error:
+        # A signal handler may also raise between two waits. Work that has not begun never will, once the lease is released.
+        if isinstance(error, GeneratorExit) or (run.begun and not task.done()):
+            _leave(run, lease, task)
         raise
 
 
@@ -214,7 +216,7 @@ def give_back_soon(run: ElectorRun[Any], lease: AsyncLease) -> None:
 
 
 def _leave(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
-    """The caller's coroutine is being closed and cannot wait: cancel the work, and release when it has ended."""
+    """The caller cannot wait, because it is being closed or was interrupted: cancel the work, and release when it has ended."""
     run.released = True
     if task.get_loop().is_closed():
         # The work will never take another step.

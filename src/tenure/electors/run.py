@@ -80,8 +80,8 @@ class ElectorRun(Generic[T]):
             self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
 
     def may_begin(self) -> bool:
-        """Return True once, if the lease is granted and not lost yet: start the action then."""
-        if self.lease is None or self.begun or self.lease.lost.is_set():
+        """Return True once, if the lease is granted and neither released nor lost yet: start the action then."""
+        if self.lease is None or self.begun or self.released or self.lease.lost.is_set():
             return False
         self.begun = True
         return True
