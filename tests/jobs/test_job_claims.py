@@ -50,7 +50,7 @@ def worker_names(coordinator: tenure.Coordinator) -> set[str]:
 
 @pytest.mark.parametrize("ending", [str, lambda key: 1 / 0], ids=["returns", "raises"])
 def test_frozen_worker_cannot_end_a_run_that_it_has_lost(tenure_fake: FakeCoordinator, ending: Any) -> None:
-    successor, seen = tenure.job(tenure_fake, "job")(lambda run: [].pop()), []
+    successor, seen = tenure.job(tenure_fake, "job")(lambda run: list[int]().pop()), []
 
     def meanwhile() -> None:
         successor.run("a")

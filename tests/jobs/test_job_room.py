@@ -170,7 +170,7 @@ def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     job = tenure.job(tenure_local, "job")(lambda run, text: run.step("charge", lambda key: text[:4000]))
     with pytest.raises(tenure.Unavailable, match="reserved so that open runs can finish"):
         all(job.submit(str(number), "x" * 16_000) for number in itertools.count())
-    assert not job.submit("0")
+    assert not job.submit("0", "")
     tenure_local.jobs.cancel("job", "0")
     with job:
         eventually(lambda: not entries(tenure_local), 100)

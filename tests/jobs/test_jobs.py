@@ -259,8 +259,8 @@ async def _coroutine(*_: object) -> None:
         lambda c: tenure.job(c, "job", version=0),
         lambda c: tenure.job(c, "job", every=1, cron="@daily"),
         lambda c: tenure.job(c, "job")(_coroutine),
-        lambda c: tenure.aio.job(c, "job")(only),  # type: ignore[arg-type]
-        lambda c: tenure.job(c, "job")(print).submit(1.5),  # type: ignore[arg-type]
+        lambda c: tenure.aio.job(c, "job")(only),  # type: ignore[type-var]
+        lambda c: tenure.job(c, "job")(print).submit(1.5),  # type: ignore[call-overload]
         lambda c: tenure.job(c, "job")(print).submit("a", object()),
         lambda c: tenure.job(c, "job", backoff=(5, 1)),
         lambda c: tenure.job(c, "job", max_attempts=0),

@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tenure.testing import Crash, JobDriver, every_crash
+from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, pages, states
 
 pytestmark = pytest.mark.fast
@@ -148,8 +148,8 @@ def test_parallel_loop_runs_in_order_and_stops_at_a_failed_item(tenure_local: te
 
 
 @both_forms
-def test_call_that_moves_the_clock_past_its_timeout_fails(tenure_local: tenure.Coordinator, form: str) -> None:
-    job = declare(tenure_local, form, lambda run, seconds: driver.coordinator.clock.advance(seconds), timeout=600)
+def test_call_that_moves_the_clock_past_its_timeout_fails(tenure_fake: FakeCoordinator, form: str) -> None:
+    job = declare(tenure_fake, form, lambda run, seconds: tenure_fake.clock.advance(seconds), timeout=600)
     with JobDriver(job) as driver:
         assert driver.run("quick", 300).state == "done"
         with pytest.raises(TimeoutError):

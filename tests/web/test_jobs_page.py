@@ -149,7 +149,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     browser.sees("#problems", f"invalid literal for int() with base 10: '{hostile}'")
     assert not browser.run("return document.images.length")
     confirm("It happened", "this step is lost", "Yes, continue", "Run a continues")
-    assert (mail.run("a").state, results) == ("done", ["id-7"])
+    assert (mail.run("a", True).state, results) == ("done", ["id-7"])
     confirm("Retry", "Code outside a step runs again", "Retry it", "will be retried")
     assert coordinator.jobs.run("mail", hostile).state == "ready"
     browser.press("mail")

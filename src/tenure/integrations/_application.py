@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timezone, tzinfo
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, overload
 
 from tenure._connect import awaitable
 from tenure.core import arguments
@@ -25,18 +25,29 @@ from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured
 from tenure.integrations._leader import Leader, on_a_thread
-from tenure.jobs.decorators import AsyncJob, Job, decorator, definition_of, is_async
-from tenure.jobs.definition import DEFAULT_ZONE, JobSettings, ScheduleSettings, takes
+from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
+from tenure.jobs.definition import DEFAULT_ZONE, JobSettings, LoopSettings, ScheduleSettings, takes
+from tenure.jobs.signatures import typed_for_loops
 
 F = TypeVar("F", bound=Callable[..., object])
+CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, object]])
 
 
-class JobDecorator(Protocol):
-    # The two overlap, because a coroutine is an object, too.
+class JobDecorator(Protocol[IsLoop_co]):
+    # The first matches a function whose return type is unknown, so that it may be of either kind.
     @overload
-    def __call__(self, function: Callable[..., Coroutine[Any, Any, object]], /) -> AsyncJob: ...  # type: ignore[overload-overlap]
+    def __call__(self, function: Callable[..., NoReturn], /) -> Any: ...
+    # The others overlap, because a coroutine is an object, too.
     @overload
-    def __call__(self, function: Callable[..., object], /) -> Job: ...
+    def __call__(  # type: ignore[overload-overlap]
+        self: JobDecorator[Literal[True]], function: Callable[..., Coroutine[Any, Any, object]], /
+    ) -> AsyncJob: ...
+    @overload
+    def __call__(self: JobDecorator[Literal[True]], function: Callable[..., object], /) -> Job: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, function: CoroutineF, /) -> AsyncJob[CoroutineF]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, function: F, /) -> Job[F]: ...
 
 
 class Application(ABC):
@@ -79,8 +90,9 @@ class Application(ABC):
 
     # The decorators.
 
+    @typed_for_loops(LoopSettings, JobDecorator[Literal[True]])
     @takes(JobSettings)
-    def job(self, name: str, settings: JobSettings) -> JobDecorator:
+    def job(self, name: str, settings: JobSettings) -> JobDecorator[Literal[False]]:
         """Make the function a job: whichever process is alive finishes each run. The arguments and errors are those of ``tenure.job``.
 
         A ``def`` runs on a thread, and becomes a ``Job``. An ``async def`` runs in the event loop, and becomes an ``AsyncJob``.

@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final, Protocol, TypeVar, overload
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
@@ -20,7 +20,8 @@ from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
 from tenure.jobs.client import Client
-from tenure.jobs.definition import Definition, JobSettings, ScheduleSettings, takes
+from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, takes
+from tenure.jobs.signatures import F_co, typed_for_loops, typed_run, typed_submit
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_run_lease_of
 from tenure.jobs.values import RunId
@@ -29,13 +30,33 @@ from tenure.jobs.worker.served import Runner, Served
 
 AnyCoordinator = Coordinator | AsyncCoordinator
 J = TypeVar("J", bound="_JobBase")
+F = TypeVar("F", bound=Callable[..., object])
+AsyncF = TypeVar("AsyncF", bound=Callable[..., Awaitable[object]])
+IsLoop_co = TypeVar("IsLoop_co", bound=bool, covariant=True)
 
 # After its runs have ended, ``close`` waits this long for the worker to sign off.
 SIGN_OFF_S: Final = 2.0
 
 
+class BlockingJobDecorator(Protocol[IsLoop_co]):
+    @overload
+    def __call__(self: BlockingJobDecorator[Literal[True]], function: Callable[..., object], /) -> Job: ...
+    @overload
+    def __call__(self, function: F, /) -> Job[F]: ...
+
+
+class AsyncJobDecorator(Protocol[IsLoop_co]):
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self: AsyncJobDecorator[Literal[True]], function: Callable[..., Awaitable[object]], /
+    ) -> AsyncJob: ...
+    @overload
+    def __call__(self, function: AsyncF, /) -> AsyncJob[AsyncF]: ...
+
+
+@typed_for_loops(LoopSettings, BlockingJobDecorator[Literal[True]])
 @takes(JobSettings)
-def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Callable[[Callable[..., object]], Job]:
+def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> BlockingJobDecorator[Literal[False]]:
     """Make the decorated function a job. Each of its runs is finished by one of the processes that have started the job.
 
     The function receives ``(run, item)`` with ``each``, and otherwise ``(run, *args)``. It is called again after an error or a kill, so
@@ -79,15 +100,14 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Callab
     'done'
     'done'
     """
-    return decorator(Job, coordinator, name, settings)
+    return cast("BlockingJobDecorator[Literal[False]]", decorator(Job, coordinator, name, settings))
 
 
+@typed_for_loops(LoopSettings, AsyncJobDecorator[Literal[True]])
 @takes(JobSettings)
-def job_async(
-    coordinator: AnyCoordinator, name: str, settings: JobSettings
-) -> Callable[[Callable[..., Awaitable[object]]], AsyncJob]:
+def job_async(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> AsyncJobDecorator[Literal[False]]:
     """``tenure.job`` for a coroutine function. ``each``, and a step's ``do`` and ``lookup``, return awaitables."""
-    return decorator(AsyncJob, coordinator, name, settings)
+    return cast("AsyncJobDecorator[Literal[False]]", decorator(AsyncJob, coordinator, name, settings))
 
 
 class ScheduleDecorator(Protocol):
@@ -234,7 +254,7 @@ class _Tasks:
             skipped()
 
 
-class _JobBase:
+class _JobBase(Generic[F_co]):
     """What both kinds of jobs share."""
 
     def __init__(self, definition: Definition) -> None:
@@ -247,9 +267,9 @@ class _JobBase:
         return self._job.name
 
     @property
-    def function(self) -> Callable[..., object]:
+    def function(self) -> F_co:
         """The decorated function itself."""
-        return self._job.function
+        return cast(F_co, self._job.function)
 
     @property
     def started(self) -> bool:
@@ -287,13 +307,17 @@ class _JobBase:
         self._client, self._served, self._started_in = Client(self._job), None, None
 
 
-class Job(_JobBase):
+class Job(_JobBase[F_co]):
     """What ``tenure.job`` or ``tenure.scheduled`` makes of a function. To execute its runs, use it in a ``with`` block, or pass it to
     ``tenure.serve``.
+
+    Type checkers compare the arguments of ``submit`` and ``run`` with the function's parameters, except in a loop. The annotation ``Job``
+    accepts any job and any arguments, and ``Job[Callable[[Run, str], object]]`` one that takes a string.
     """
 
     _threads: _Threads
 
+    @typed_submit
     def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
         """Add a run. One of the processes that have started the job executes it, and this one need not be among them.
 
@@ -314,6 +338,7 @@ class Job(_JobBase):
         """
         return without_loop(self._client.submit(id, args, at, delay))
 
+    @typed_run
     def run(self, id: RunId, *args: object) -> RunState:
         """``submit``, and make one attempt in this thread. Returns the run's state after it, which says whether the function failed.
 
@@ -339,7 +364,7 @@ class Job(_JobBase):
                 pass
             concurrent.futures.wait([self._served.gone], SIGN_OFF_S)
 
-    def __enter__(self) -> Job:
+    def __enter__(self) -> Job[F_co]:
         self.start()
         return self
 
@@ -347,15 +372,17 @@ class Job(_JobBase):
         self.close()
 
 
-class AsyncJob(_JobBase):
+class AsyncJob(_JobBase[F_co]):
     """``Job`` for asyncio, made by ``tenure.aio.job``. Use it in an ``async with`` block, or pass it to ``tenure.aio.serve``."""
 
     _tasks: _Tasks
 
+    @typed_submit
     async def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
         """See ``Job.submit``."""
         return await self._client.submit(id, args, at, delay)
 
+    @typed_run
     async def run(self, id: RunId, *args: object) -> RunState:
         """See ``Job.run``. The function runs in a child task, which is cancelled with this one."""
         return await self._client.run(id, args)
@@ -374,7 +401,7 @@ class AsyncJob(_JobBase):
                 await asyncio.wait(self._tasks.tasks)
             await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=SIGN_OFF_S)
 
-    async def __aenter__(self) -> AsyncJob:
+    async def __aenter__(self) -> AsyncJob[F_co]:
         self.start()
         return self
 

@@ -87,6 +87,13 @@ class JobSettings(Timing):
     accept_lost_writes: bool = False
 
 
+@dataclass(frozen=True, kw_only=True)
+class LoopSettings(JobSettings):
+    """The same with ``each`` required, so that a type checker can recognize a loop."""
+
+    each: Callable[[Any, Any], Any] | None = field()
+
+
 def takes(
     settings: Callable[P, Options],
 ) -> Callable[[Callable[[First, str, Options], R]], Callable[Concatenate[First, str, P], R]]:

@@ -1,0 +1,179 @@
+"""What type checkers know about a job, so that they can check ``submit`` and ``run`` against the parameters of its function.
+
+A job is generic in the type of its function. A ``ParamSpec`` cannot be combined with the keywords of ``submit``, and a ``TypeVarTuple``
+loses default values. So one overload takes all arguments, and others take up to five, for calls that rely on defaults. The last is for
+a function whose parameters are unknown.
+
+At run time, the decorators here return their function unchanged.
+"""
+
+# mypy: disable-error-code="empty-body, no-overload-impl"
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if not TYPE_CHECKING:
+    F_co = TypeVar("F_co", covariant=True)
+
+    def typed_submit(method):
+        return method
+
+    typed_run = typed_submit
+
+    def typed_for_loops(options, decorator):
+        return typed_submit
+
+else:
+    from datetime import datetime
+    from typing import Concatenate, Generic, ParamSpec, Protocol, TypedDict, overload
+
+    # Type checkers always have this module. Python 3.10 has neither variadic generics nor defaults for type variables.
+    import typing_extensions
+    from typing_extensions import TypeVarTuple, Unpack
+
+    from tenure.core.arguments import Seconds
+    from tenure.jobs.values import RunId
+
+    F_co = typing_extensions.TypeVar("F_co", bound=Callable[..., object], default=Callable[..., object], covariant=True)
+    Function_co = TypeVar("Function_co", covariant=True)
+    R_co = TypeVar("R_co", covariant=True)
+    R = TypeVar("R")
+    A = TypeVar("A")
+    B = TypeVar("B")
+    C = TypeVar("C")
+    D = TypeVar("D")
+    E = TypeVar("E")
+    Ts = TypeVarTuple("Ts")
+    Plain = ParamSpec("Plain")
+    Loop = ParamSpec("Loop")
+
+    class SubmitOptions(TypedDict, total=False):
+        at: datetime | None
+        delay: Seconds | None
+        connection: object
+
+    class TakesAnything(Protocol):
+        def __call__(self, *args: object, **kwargs: object) -> object: ...
+
+    class SubmitCall(Generic[Function_co, R_co]):
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, Unpack[Ts]], object], R],
+            id: RunId,
+            *args: Unpack[Ts],
+            **options: Unpack[SubmitOptions],
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any], object], R], id: RunId, **options: Unpack[SubmitOptions]
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, A], object], R], id: RunId, a: A, /, **options: Unpack[SubmitOptions]
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, A, B], object], R],
+            id: RunId,
+            a: A,
+            b: B,
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, A, B, C], object], R],
+            id: RunId,
+            a: A,
+            b: B,
+            c: C,
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, A, B, C, D], object], R],
+            id: RunId,
+            a: A,
+            b: B,
+            c: C,
+            d: D,
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[Any, A, B, C, D, E], object], R],
+            id: RunId,
+            a: A,
+            b: B,
+            c: C,
+            d: D,
+            e: E,
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: SubmitCall[TakesAnything, R], id: RunId, *args: object, **options: Unpack[SubmitOptions]
+        ) -> R: ...
+
+    class RunCall(Generic[Function_co, R_co]):
+        @overload
+        def __call__(self: RunCall[Callable[[Any, Unpack[Ts]], object], R], id: RunId, *args: Unpack[Ts]) -> R: ...
+        @overload
+        def __call__(self: RunCall[Callable[[Any], object], R], id: RunId) -> R: ...
+        @overload
+        def __call__(self: RunCall[Callable[[Any, A], object], R], id: RunId, a: A, /) -> R: ...
+        @overload
+        def __call__(self: RunCall[Callable[[Any, A, B], object], R], id: RunId, a: A, b: B, /) -> R: ...
+        @overload
+        def __call__(self: RunCall[Callable[[Any, A, B, C], object], R], id: RunId, a: A, b: B, c: C, /) -> R: ...
+        @overload
+        def __call__(
+            self: RunCall[Callable[[Any, A, B, C, D], object], R], id: RunId, a: A, b: B, c: C, d: D, /
+        ) -> R: ...
+        @overload
+        def __call__(
+            self: RunCall[Callable[[Any, A, B, C, D, E], object], R], id: RunId, a: A, b: B, c: C, d: D, e: E, /
+        ) -> R: ...
+        @overload
+        def __call__(self: RunCall[TakesAnything, R], id: RunId, *args: object) -> R: ...
+
+    class HasFunction(Protocol[F_co]):
+        @property
+        def function(self) -> F_co: ...
+
+    class SubmitMethod(Generic[R]):
+        def __get__(self, job: HasFunction[F_co], owner: object) -> SubmitCall[F_co, R]: ...
+
+    class RunMethod(Generic[R]):
+        def __get__(self, job: HasFunction[F_co], owner: object) -> RunCall[F_co, R]: ...
+
+    def typed_submit(method: Callable[..., R]) -> SubmitMethod[R]: ...
+
+    def typed_run(method: Callable[..., R]) -> RunMethod[R]: ...
+
+    class JobMethod(Generic[Loop, Plain, A, B]):
+        @overload
+        def __call__(self, name: str, *args: Loop.args, **kwargs: Loop.kwargs) -> A: ...
+        @overload
+        def __call__(self, name: str, *args: Plain.args, **kwargs: Plain.kwargs) -> B: ...
+
+    class JobFunction(Generic[C, Loop, Plain, A, B]):
+        @overload
+        def __call__(self, coordinator: C, name: str, *args: Loop.args, **kwargs: Loop.kwargs) -> A: ...
+        @overload
+        def __call__(self, coordinator: C, name: str, *args: Plain.args, **kwargs: Plain.kwargs) -> B: ...
+        def __get__(self, instance: object, owner: object) -> JobMethod[Loop, Plain, A, B]: ...
+
+    class ForLoops(Generic[Loop, A]):
+        def __call__(self, job: Callable[Concatenate[C, str, Plain], B]) -> JobFunction[C, Loop, Plain, A, B]: ...
+
+    def typed_for_loops(options: Callable[Loop, object], decorator: Callable[..., A]) -> ForLoops[Loop, A]:
+        """Let a ``job`` function return another type of decorator if it gets these options, which require ``each``.
+
+        The function of a loop takes an item, so its parameters say nothing about the arguments of ``submit``.
+        """
