@@ -7,6 +7,7 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -76,7 +77,8 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
     assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done", 2)
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
-    assert jobs("cancel cli-bill night:3 --json")["state"] == "cancelled"
+    assert jobs("cancel cli-bill night:3 --json") == {"cancelled": ["night:3"], "errors": {}}
+    assert "The run is cancelled, so it will not call again" in jobs("show cli-bill night:3")
     with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]))(
         lambda run, item: results.append(run.step("mail", lambda key: "again"))
     ):
@@ -89,7 +91,7 @@ def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.
     tenure.job(tenure_coordinator, "cli-rollback", version=2)(print).submit("a")
     with tenure.job(tenure_coordinator, "cli-rollback")(lambda run: None):
         eventually(lambda: "it needs 2" in jobs("list cli-rollback", 1), 20)
-        assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"]}
+        assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"], "errors": {}}
         eventually(lambda: tenure_coordinator.jobs.run("cli-rollback", "a").state == "done", 20)
         jobs("list cli-rollback")
     assert jobs("pause cli-rollback --below 2").startswith("cli-rollback is paused below version 2\n")
@@ -156,3 +158,82 @@ def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path,
         assert not coordinator.jobs.state("billing").requested
         jobs("run billing --force", 0, url)
         assert coordinator.jobs.state("billing").requested
+
+
+def test_all_doubts_about_one_step_are_resolved(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    job = tenure.job(tenure_coordinator, "cli-doubts", max_attempts=1)(
+        lambda run, step: run.step(step, lambda key: 1 / 0)
+    )
+    assert {job.run(id, step).state for id, step in (("a", "mail"), ("b", "charge"), ("c", "mail"))} == {"in_doubt"}
+    assert "either their ids, --all" in jobs("resolve cli-doubts --done", 2)
+    assert "not in doubt about step 'mail'" in jobs("resolve cli-doubts b --step mail --done", 2)
+    assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
+    assert [job.run(id).state for id in "abc"] == ["done", "in_doubt", "done"]
+
+
+def test_command_continues_after_a_run_that_refuses_it(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    job = tenure.job(tenure_coordinator, "cli-partly")(lambda run: None)
+    job.run("a")
+    job.submit("b")
+    assert "has no open run 'a'" in jobs("cancel cli-partly a", 2)
+    printed = jobs("cancel cli-partly a b", 1)
+    assert printed.splitlines() == [
+        "b is cancelled",
+        "tenure: a: job 'cli-partly' has no open run 'a'",
+        "tenure: 1 of 2 runs were cancelled",
+    ]
+
+
+def test_run_is_submitted_for_later_and_started_early(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    got: list[object] = []
+    job = tenure.job(tenure_coordinator, "cli-later")(lambda run, *args: got.append(args))
+    job.run("first")
+    assert "is not JSON" in jobs("submit cli-later a ada", 2)
+    assert "must be a duration" in jobs("submit cli-later a --delay soon", 2)
+    assert "a was submitted; it is scheduled for 20" in jobs('submit cli-later a 17 "ada" --delay 3d')
+    assert jobs("submit cli-later a --json")["submitted"] is False
+    assert [run["id"] for run in jobs("list cli-later --state scheduled --json")["runs"]] == ["a"]
+    assert jobs("retry cli-later --state scheduled") == "a starts now\n"
+    assert (job.run("a").state, got[-1]) == ("done", (17, "ada"))
+
+
+def test_failure_is_listed_with_its_traceback_after_the_run_has_succeeded(
+    tenure_coordinator: tenure.Coordinator, jobs: Command
+) -> None:
+    divisors = [0]
+
+    @tenure.job(tenure_coordinator, "cli-failures", max_attempts=1)
+    def divide(run: Any) -> None:
+        divmod(1, divisors[-1])
+
+    assert [divide.run(id).state for id in "ab"] == ["failed"] * 2
+    divisors.append(1)
+    jobs("retry cli-failures --failed")
+    assert [divide.run(id).state for id in "abc"] == ["done"] * 3
+    listed = jobs("failures cli-failures --json")["failures"]
+    assert [(each["id"], each["state"]) for each in listed] == [("b", "done"), ("a", "done")]
+    for line in ("failures cli-failures", "show cli-failures a"):
+        assert ", in divide\nZeroDivisionError: " in jobs(line)
+    assert "no job is registered" in jobs("failures cli-typo", 2)
+
+
+def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    got: list[str] = []
+    job = tenure.job(tenure_coordinator, "cli-missing", max_attempts=1)(
+        lambda run: got.append(run.step("charge", lambda key: object()).upper())
+    )
+    assert job.run("a").state == "failed"
+    assert jobs("show cli-missing a --json")["missing_results"] == ["charge"]
+    assert "pass --step, --done and --result" in jobs("resolve cli-missing a --step charge --done", 2)
+    with pytest.raises(tenure.UsageError, match="not in doubt"):
+        tenure_coordinator.jobs.resolve("cli-missing", "a", done=True, result="about an earlier doubt", token=1)
+    jobs('resolve cli-missing a --step charge --done --result "ch_1"')
+    assert (job.run("a").state, got) == ("done", ["CH_1"])
+
+
+def test_composite_item_is_shown_as_json(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    key = UUID(int=1)
+    job = tenure.job(tenure_coordinator, "cli-items", each=lambda run, after: [(key, 1 // (not after))], max_attempts=1)
+    assert job(lambda run, item: None).run("a").state == "failed"
+    assert f'["{key}",1]' in jobs("list cli-items", 1)
+    assert jobs("show cli-items a --json")["after"] == [str(key), 1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import Registration, StoredRun
-from tenure.jobs.status import JobStatus, read_status
+from tenure.jobs.status import JobStatus, RunFailure, read_status
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
@@ -19,7 +20,7 @@ from tests.web.support_shop import idle_worker, past, timed
 
 pytest.importorskip("starlette")
 from tenure.web import words
-from tenure.web.answers import ROWS_MAX, details, gauges, overview
+from tenure.web.answers import ROWS_MAX, details, failure_groups, gauges, overview
 from tenure.web.jobs import JobView, summarize
 
 pytestmark = pytest.mark.fast
@@ -45,6 +46,29 @@ def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordi
     assert (run["state"], run["attempts"]) == ("retrying", 1)
     assert [each["error"] for each in run["failures"]] == ["ZeroDivisionError: division by zero"]
     assert job["workers"] == [{"node_id": "web-1", "version": 1}]
+
+
+def test_scheduled_run_is_backlog_only_once_it_is_due(tenure_fake: FakeCoordinator) -> None:
+    tenure.job(tenure_fake, "job")(lambda run: None).submit("a", delay=3600)
+    statuses = without_loop(read_status(JobStorage(tenure_fake)))
+    due = statuses[0].open[0].wake_at
+    assert due is not None
+    before, after = (gauges(summarize(statuses, now, ROWS_MAX)) for now in (due - 1, due + 1))
+    assert 'state="ready"} 0\ntenure_job_runs{name="job",state="scheduled"} 1\n' in before
+    assert "tenure_job_oldest_run_timestamp_seconds{" not in before
+    assert 'state="ready"} 1\ntenure_job_runs{name="job",state="scheduled"} 0\n' in after
+    assert f'tenure_job_oldest_run_timestamp_seconds{{name="job"}} {due:.15g}\n' in after
+
+
+def test_flood_of_equal_failures_hides_no_other_failure() -> None:
+    def failure(id: str, day: int, error: str) -> RunFailure:
+        return RunFailure("job", id, "done", datetime(2026, 1, day, 23, tzinfo=timezone.utc), "web-1", error, "frames")
+
+    flood = [failure(str(number), 7, f"OSError: order {number}") for number in range(3 * ROWS_MAX)]
+    failures = [*flood, failure("other", 7, "KeyError: 1"), failure("tuesday", 6, "OSError: order 1")]
+    groups = failure_groups(failures, "", 0)["groups"]
+    assert [(each["id"], each["more"]) for each in groups] == [("0", 3 * ROWS_MAX - 1), ("other", 0), ("tuesday", 0)]
+    assert [each["id"] for each in failure_groups(failures, "keyerror", 0)["groups"]] == ["other"]
 
 
 def test_size_of_the_answers_does_not_grow_with_the_open_runs() -> None:
@@ -111,7 +135,7 @@ def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypat
             past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
         calls.clear()
         assert [len(job.recent) for job in look(coordinator)] == [20] * 6
-    assert sorted(calls) == ["leases", *["records"] * 9]
+    assert sorted(calls) == ["leases", *["records"] * 10]
 
 
 def test_no_answer_has_arguments_results_or_passwords(tenure_fake: FakeCoordinator) -> None:

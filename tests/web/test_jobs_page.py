@@ -163,7 +163,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     assert not coordinator.jobs.state("mail").paused
     browser.type(ESCAPE)
     assert [mail.run(id, False).state for id in "xy"] == ["failed"] * 2
-    confirm("Cancel 2 failed", "never done", "Cancel them permanently", "2 runs are cancelled")
+    confirm("Cancel all", "never done", "Cancel them permanently", "2 runs cancelled", "Failed")
     browser.sees("#job-title", "No worker")
 
 

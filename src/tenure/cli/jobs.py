@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 from collections import Counter
 from collections.abc import Callable, Sequence
-from datetime import datetime
 from typing import Any, get_args
 
+from tenure.cli import job_runs
 from tenure.cli.options import CLIENT, JSON, Action, Parser, open_coordinator
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.coordinator import Coordinator
@@ -17,14 +16,16 @@ from tenure.core.plain import plain
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import health, status
 from tenure.jobs.health import Problem
-from tenure.jobs.records import State
+from tenure.jobs.records import State, StoredRun
 from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.values import Item, item_text
 
 EXIT_PROBLEMS = 1
 # Tables that were not asked for are cut off after this many rows.
 ROWS_MAX = 20
 STATES = get_args(State)
+OPEN_STATES = tuple(state for state in STATES if state not in ("done", "cancelled"))
 
 
 def _flag(name: str, help: str) -> tuple[str, dict[str, Any]]:
@@ -37,9 +38,24 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "[JOB]": ("job", {"metavar": "JOB", "nargs": "?", "help": "list the runs and problems of this job"}),
     "ID": ("id", {"metavar": "ID", "help": "the id of the run"}),
     "[ID]": ("id", {"metavar": "ID", "nargs": "?", "help": "show this run"}),
-    "ID...": ("ids", {"metavar": "ID", "nargs": "+", "help": "the ids of the runs"}),
+    "[JSON...]": ("arguments", {"metavar": "JSON", "nargs": "*", "help": "the arguments of the run, each as JSON"}),
+    "--at": ("--at", {"metavar": "TIME", "help": "start no earlier than this, such as 2026-01-01T02:00:00Z"}),
+    "--delay": ("--delay", {"metavar": "DURATION", "help": "start after this long, such as 90, 15m, 12h or 3d"}),
+    "--all": _flag("--all", "all runs of the job that are in doubt, instead of ids"),
+    "--step": (
+        "--step",
+        {"metavar": "NAME", "help": "only doubts about this step; or the step whose missing result you supply"},
+    ),
+    "--open-state": (
+        "--state",
+        {
+            "choices": OPEN_STATES,
+            "metavar": "STATE",
+            "help": f"all runs of the job in this state, instead of ids: {', '.join(OPEN_STATES)}",
+        },
+    ),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
-    "--failed": _flag("--failed", "retry all failed runs of the job, instead of passing ids"),
+    "--failed": _flag("--failed", "all failed runs of the job, instead of ids"),
     "--suspect": _flag("--suspect", "all suspect runs of the job that are not running, instead of ids"),
     "--clear-suspect": _flag(
         "--clear-suspect",
@@ -99,13 +115,18 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
             run.state + " (suspect)" * bool(run.suspect_since),
             run.version,
             run.attempts,
-            run.after,
+            _item(run.after),
+            moment(run.due),
             run.error,
         )
         for run in runs[:limit]
     ]
     more = f"... and {len(runs) - len(rows)} more. 'tenure jobs list JOB' lists them all.\n" * (len(rows) < len(runs))
-    return table(("job", "run", "state", "version", "attempts", "after", "error"), rows) + more
+    return table(("job", "run", "state", "version", "attempts", "after", "due", "error"), rows) + more
+
+
+def _item(item: Item | None) -> int | str | None:
+    return item if item is None or isinstance(item, int) else item_text(item)
 
 
 def _calls_table(calls: Sequence[Doubt]) -> str:
@@ -128,7 +149,7 @@ def _job_row(job: JobState) -> tuple[object, ...]:
     counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
     after = next((run.after for run in job.open if run.after is not None), None)
     next_run = "paused" if job.paused else moment(job.next_run)
-    return job.name, job.kind, job.times, next_run, last, len(job.workers) or None, counts, after, job.error
+    return job.name, job.kind, job.times, next_run, last, len(job.workers) or None, counts, _item(after), job.error
 
 
 def _outcome(run: ScheduledRun) -> str:
@@ -209,6 +230,7 @@ def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
     else:
         emit(_describe_job(job))
         _section("Problems", problems and _problems_table(problems))
+        emit(f"\n'tenure jobs failures {printable(job.name)}' lists its failures with their tracebacks.\n")
     return 0
 
 
@@ -216,16 +238,31 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.id is None:
         return _show_job(coordinator, args)
     run = coordinator.jobs.run(args.job, args.id)
+    # An archived run has no record.
+    record = without_loop(status.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
+    items = [work.item for work in record.work if work.item is not None and not record.finished]
+    missing = [name for name, step in record.current.steps.items() if step.result_missing]
+    calls = status.open_calls(record) if run.doubt is not None else []
     if args.json:
-        emit_json(plain(run))
+        emit_json({**plain(run), **plain({"items": items, "missing_results": missing, "unknown_calls": calls})})
         return 0
     emit(_runs_table([run]))
+    if items:
+        emit(f"\nItems in progress: {printable(', '.join(map(item_text, items)))}\n")
+    for failure in record.failures[-1:]:
+        title = f"Its last failed attempt, at {moment(status.moment(failure.at))}"
+        _section(title, job_runs.traceback_text(record.traceback, failure.error))
+    for name in missing:
+        emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
+        emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
     if run.suspect_since is not None:
         emit(f"\nThe store may have lost writes about this run since {moment(run.suspect_since)}. ")
         emit("If you have checked that it made no call since then, use 'tenure jobs retry --clear-suspect'.\n")
-    if run.doubt is not None:
-        emit(f"\nThe outcome of this call is unknown:\n\n{_calls_table([run.doubt])}\n")
-        emit("Ask the service whether it took effect, and record the answer with 'tenure jobs resolve'.\n")
+    _section("Calls whose outcome is unknown", calls and _calls_table(calls))
+    if calls and run.state == "cancelled":
+        emit("\nThe run is cancelled, so it will not call again. Ask the service whether the call took effect.\n")
+    elif run.doubt is not None:
+        emit("\nAsk the service whether it took effect, and record the answer with 'tenure jobs resolve'.\n")
         if run.doubt.node_id:
             emit(f"Before you pass --not-done, stop the worker {printable(run.doubt.node_id)}, ")
             emit("because it may only be frozen and still make the call.\n")
@@ -235,61 +272,11 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
 # Commands that change something.
 
 
-def _resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    if args.done == args.not_done:
-        raise UsageError("resolve needs exactly one answer", "pass either --done or --not-done")
-    try:
-        result = None if args.result is None else json.loads(args.result)
-    except ValueError:
-        raise UsageError(
-            f"--result {args.result!r} is not JSON", "a string needs quotes: --result '\"ch_123\"'"
-        ) from None
-    jobs, calls = coordinator.jobs, []
-    # All runs are read first, so that a wrong id changes nothing.
-    for id in args.ids:
-        if (call := jobs.run(args.job, id).doubt) is None:
-            raise UsageError(f"run {id!r} is not in doubt", "nothing was changed")
-        calls.append(call)
-    for call in calls:
-        token = call.token if args.token is None else args.token
-        jobs.resolve(args.job, call.id, done=args.done, result=result, new_key=args.new_key, token=token)
-        if not args.json:
-            stop = f". Make sure that the worker {call.node_id} has stopped" if call.node_id else ""
-            emit(
-                printable(f"{call.id}: step {call.step} {'is done' if args.done else 'will call again' + stop}") + "\n"
-            )
-    if args.json:
-        emit_json({"resolved": plain(calls)})
-    return 0
-
-
-def _retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    if bool(args.ids) + args.failed + args.suspect != 1:
-        raise UsageError("it is not clear which runs to retry", "pass either their ids, --failed or --suspect")
-    jobs = coordinator.jobs
-    # All runs are read first, so that a wrong id changes nothing.
-    runs = [jobs.run(args.job, id) for id in args.ids] or [
-        run
-        for run in jobs.state(args.job).open
-        if (run.state == "failed" if args.failed else run.suspect_since is not None and run.state != "running")
-    ]
-    for run in runs:
-        jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
-        stays = run.state == "in_doubt" and not args.clear_suspect
-        note = ", but it stays in doubt unless its step can find out. See 'tenure jobs resolve'" if stays else ""
-        emit("" if args.json else printable(f"{run.id} will be retried{note}") + "\n")
-    if args.json:
-        emit_json({"retried": [run.id for run in runs]})
-    elif not runs:
-        emit("there are no such runs\n")
-    return 0
-
-
 def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> None:
     stopped = [run for run in coordinator.jobs.state(args.job).open if run.after is not None and run.state != "running"]
     if stopped and not args.force:
         raise UsageError(
-            f"run {stopped[0].id} has stopped after item {stopped[0].after}, and a new run would repeat its items with new keys",
+            f"run {stopped[0].id} has stopped after item {_item(stopped[0].after)}, and a new run would repeat its items with new keys",
             "use 'resume' or 'retry' to finish that run, or pass --force",
         )
     coordinator.jobs.run_now(args.job)
@@ -307,23 +294,11 @@ def _forget(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def _declare_restore(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    since = None if args.since is None else _aware_time(args.since)
+    since = None if args.since is None else job_runs.aware_time(args.since, "--since")
     coordinator.jobs.declare_restore(since=since, copy=args.copy)
     effect = "wait until you retry or cancel them" if args.copy else "are treated as suspect"
     text = f"the {'copy' if args.copy else 'restore'} is recorded: runs that are open or due by now {effect}"
     return _report(args, {"since": plain(since), "copy": args.copy}, text)
-
-
-def _aware_time(text: str) -> datetime:
-    hint = "for example, 2026-01-01T02:00:00Z or 2026-01-01T03:00:00+01:00"
-    try:
-        # Python 3.10 does not accept the suffix Z.
-        found = datetime.fromisoformat(text.replace("Z", "+00:00"))
-    except ValueError:
-        raise UsageError(f"--since must be a time in ISO 8601 format, got {text!r}", hint) from None
-    if found.tzinfo is None:
-        raise UsageError(f"--since must include a time zone, got {text!r}", hint)
-    return found
 
 
 def _report(args: argparse.Namespace, value: dict[str, Any], text: str) -> int:
@@ -337,7 +312,7 @@ def _report(args: argparse.Namespace, value: dict[str, Any], text: str) -> int:
 def _then_show(command: Callable[[Coordinator, argparse.Namespace], None]) -> Work:
     def work(coordinator: Coordinator, args: argparse.Namespace) -> int:
         command(coordinator, args)
-        return _show(coordinator, args) if "id" in args else _show_job(coordinator, args)
+        return _show_job(coordinator, args)
 
     return work
 
@@ -355,33 +330,49 @@ ACTIONS = {
         "JOB [ID]",
         "show one job, or one run",
         "Show a job's schedule, its workers, its 20 most recent scheduled runs and the times that were skipped. With ID, show that "
-        "run, and the call whose outcome is unknown if there is one.",
+        "run with the traceback of its last failure, and any call whose outcome is unknown.",
         "show billing",
         _show,
     ),
+    "failures": _action(
+        "JOB",
+        "list a job's failures with their tracebacks",
+        "List the failures of a job within its retention, newest first, also those of runs that succeeded later. Failures of one "
+        "day (UTC) with the same traceback are printed once. --json lists every run.",
+        "failures billing",
+        job_runs.failures,
+    ),
+    "submit": _action(
+        "JOB ID [JSON...] --at --delay",
+        "submit a run",
+        "Submit a run of a job that a worker has registered. If a run with this id exists, nothing changes.",
+        "submit welcome user-17 17 '\"ada@example.com\"' --delay 3d",
+        job_runs.submit,
+    ),
     "resolve": _action(
-        "JOB ID... --done --result --not-done --new-key --token",
+        "JOB [ID...] --all --step --done --result --not-done --new-key --token",
         "record whether an in-doubt step took effect",
         "Record whether an in-doubt step took effect. The run then continues. This also works for a failed run whose last call has "
-        "an unknown outcome. Before you pass --not-done, stop the worker that 'show' names, because it may only be frozen.",
-        "resolve billing 2026-01-01T02:00:00Z:17 --done",
-        _resolve,
+        "an unknown outcome. Before you pass --not-done, stop the worker that 'show' names, because it may only be frozen. With "
+        "--step, --done and --result, it also supplies a result that could not be stored.",
+        "resolve billing --all --step mail --not-done",
+        job_runs.resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --suspect --version --clear-suspect",
-        "retry runs now",
+        "JOB [ID...] --failed --suspect --open-state --version --clear-suspect",
+        "retry runs, or start scheduled runs, now",
         "Retry runs now, and reset their count of attempts. Steps that are done are not repeated. A run is suspect if the store may "
         "have lost writes about it, as after a restore. Pass --clear-suspect only after you have checked with the services that it "
         "calls, because otherwise a call can happen twice.",
         "retry billing 2026-01-01T02:00:00Z:17",
-        _retry,
+        job_runs.retry,
     ),
     "cancel": _action(
-        "JOB ID",
-        "cancel a run permanently",
-        "Cancel an open run permanently. If it is running, it begins no further step or item.",
+        "JOB [ID...] --failed --open-state",
+        "cancel runs permanently",
+        "Cancel open runs permanently. One that is running begins no further step or item.",
         "cancel billing 2026-01-01T02:00:00Z",
-        _then_show(lambda coordinator, args: coordinator.jobs.cancel(args.job, args.id)),
+        job_runs.cancel,
     ),
     "pause": _action(
         "JOB --below",

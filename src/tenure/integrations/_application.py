@@ -64,6 +64,7 @@ class Application(ABC):
         self._names: list[str] = []
         self._jobs: list[Job | AsyncJob] = []
         self._leaders: dict[str, Leader] = {}
+        self._excluded: frozenset[str] = frozenset()
         self._runs = False
         self._in_use = PerProcess(threading.Lock)
 
@@ -251,14 +252,15 @@ class Application(ABC):
     @contextlib.asynccontextmanager
     async def _working(self) -> AsyncIterator[None]:
         """Do all work during the block. At its end, nothing new begins, leaders stop, and what runs may finish."""
-        things: list[Any] = list(self._jobs)
+        things: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
         leading: list[asyncio.Task[None]] = []
         self._runs = True
         try:
             for thing in things:
                 thing.start()
             for name, leader in self._leaders.items():
-                leading.append(asyncio.create_task(leader.lead(self.coordinator.aio), name=f"tenure {name}"))
+                if name not in self._excluded:
+                    leading.append(asyncio.create_task(leader.lead(self.coordinator.aio), name=f"tenure {name}"))
             yield
         finally:
             for thing in things:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import tenure
-from tenure.cli.options import CLIENT, CONNECT, Parser, read_tls
+from tenure.cli.options import CLIENT, CONNECT, Parser, name_list, read_tls
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
@@ -81,6 +81,27 @@ def check(settings: Settings) -> None:
     target = target_of(checked(settings))
     if not callable(target) and target != "local":
         connect_as_configured(settings).close()
+
+
+def excluded_names(declared: Sequence[str], words: Sequence[str], prog: str) -> frozenset[str]:
+    """Which of an application's names the options of ``work`` exclude. Raises UsageError for an unknown name."""
+    parser = Parser(prog=prog, description="Run this application's jobs, schedules and leaders until TERM or Ctrl-C.")
+    for flag, text in (("--only", "run only these"), ("--exclude", "run all but these")):
+        parser.add_argument(flag, nargs="+", action="extend", metavar="NAME", help=text)
+    options = parser.parse_args(words)
+    only, exclude = (
+        [name for word in given or () for name in name_list(word)] for given in (options.only, options.exclude)
+    )
+    for name in (*only, *exclude):
+        if name not in declared:
+            raise UsageError(
+                f"this application has no job, schedule or leader named {name!r}",
+                f"choose from: {', '.join(declared) or 'none'}",
+            )
+    excluded = frozenset(name for name in declared if name in exclude or (options.only and name not in only))
+    if declared and len(excluded) == len(declared):
+        raise UsageError("--only and --exclude leave nothing to run", f"choose from: {', '.join(declared)}")
+    return excluded
 
 
 def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:

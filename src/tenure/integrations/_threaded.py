@@ -14,7 +14,7 @@ from tenure._serve import serve
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import PerProcess
 from tenure.integrations._application import Application
-from tenure.integrations._environment import check, run_command
+from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
 
 
@@ -100,16 +100,18 @@ class ThreadedApplication(Application):
         """``work``, or any command of ``tenure`` with the application's settings. Returns the exit status."""
         if not words or words[0] != "work":
             if not words or words[0] in ("-h", "--help", "help"):
-                sys.stdout.write(f"{prog} work: do this application's work until TERM or Ctrl-C\n\n")
+                sys.stdout.write(
+                    f"{prog} work [--only NAME ...] [--exclude NAME ...]: do this application's work until TERM or Ctrl-C\n\n"
+                )
             return run_command(self._settings(), words, prog)
-        if words[1:]:
-            raise UsageError(f"{prog} work takes no arguments", "it does this application's work until TERM or Ctrl-C")
+        self._excluded = excluded_names(self._names, words[1:], f"{prog} work")
         if not self._names:
             raise UsageError(
                 "this application has no job, schedule or leader",
                 "declare one in a module that it imports at its start",
             )
         check(self._settings())
-        sys.stderr.write(f"tenure: working on {', '.join(self._names)}\n")
+        names = [name for name in self._names if name not in self._excluded]
+        sys.stderr.write(f"tenure: working on {', '.join(names)}\n")
         serve(self._runners.get())
         return 0

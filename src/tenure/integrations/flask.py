@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -13,7 +14,8 @@ from tenure.integrations._threaded import ThreadedApplication
 
 with extra("flask"):
     import click
-    from flask import Flask
+    from flask import Blueprint, Flask, Response, current_app, request
+    from werkzeug.wrappers import Response as BaseResponse
 
 __all__ = ["Tenure"]
 
@@ -74,6 +76,29 @@ class Tenure(ThreadedApplication):
         app: Any = self._app
         app.wsgi_app = self._starting_at_first_request(app.wsgi_app)
 
+    def dashboard(self, user: Callable[[], object]) -> Blueprint:
+        """The dashboard behind your own authentication: ``app.register_blueprint(jobs.dashboard(user), url_prefix="/tenure")``.
+
+        Args:
+            user: called for each request. It returns a ``tenure.web.DashboardUser``, None to refuse with status 403, or a response
+                such as the redirect of ``login_required``.
+        """
+        from tenure.web.hosted import HostedDashboard, HostRequest
+
+        blueprint, hosted = Blueprint("tenure", __name__), HostedDashboard(self.coordinator)
+
+        def dashboard(path: str = "") -> BaseResponse:
+            if isinstance(found := current_app.ensure_sync(user)(), BaseResponse):
+                return found
+            asked = HostRequest(
+                request.method, path, request.query_string, request.headers.items(), request.get_data(), _csrf()
+            )
+            return Response(*hosted.answer_blocking(asked, found))
+
+        for rule in ("/", "/<path:path>"):
+            blueprint.add_url_rule(rule, view_func=dashboard, methods=["GET", "POST"])
+        return blueprint
+
     @property
     def _app(self) -> Flask:
         if self._given is None:
@@ -86,3 +111,9 @@ class Tenure(ThreadedApplication):
     def _around(self) -> AbstractContextManager[object]:
         context: AbstractContextManager[object] = self._app.app_context()
         return context
+
+
+def _csrf() -> tuple[str, str] | None:
+    """The header and the token that Flask-WTF's ``CSRFProtect`` expects, if the application uses it."""
+    headers, token = current_app.config.get("WTF_CSRF_HEADERS"), current_app.jinja_env.globals.get("csrf_token")
+    return (headers[0], token()) if headers and callable(token) else None

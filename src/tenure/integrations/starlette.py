@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tenure.core import arguments
 from tenure.core.coordinator import Coordinator
@@ -19,8 +19,11 @@ from tenure.stores import lookup
 with extra("starlette"):
     from starlette.applications import Starlette
     from starlette.exceptions import HTTPException
-    from starlette.requests import HTTPConnection
+    from starlette.requests import HTTPConnection, Request
     from starlette.responses import JSONResponse, Response
+
+if TYPE_CHECKING:
+    from fastapi import APIRouter
 
 __all__ = ["Tenure"]
 
@@ -86,6 +89,26 @@ class Tenure(Application):
         if options.get("admin_password"):
             self._role = "admin"
         return app(self.coordinator, **options)
+
+    def dashboard(self, user: Callable[..., object]) -> APIRouter:
+        """The dashboard behind your own authentication, in FastAPI: ``app.include_router(jobs.dashboard(user), prefix="/tenure")``.
+
+        Args:
+            user: a dependency. It returns a ``tenure.web.DashboardUser``, or None to refuse with status 403.
+        """
+        from fastapi import APIRouter, Depends
+
+        from tenure.web.hosted import HostedDashboard, HostRequest
+
+        router, hosted, dependency = APIRouter(), HostedDashboard(self.coordinator), Depends(user)
+
+        async def dashboard(request: Request, found: Any = dependency) -> Response:
+            path, query = request.path_params["path"], request.scope["query_string"]
+            asked = HostRequest(request.method, path, query, request.headers.items(), await request.body())
+            return Response(*await hosted.answer(asked, found))
+
+        router.add_api_route("/{path:path}", dashboard, methods=["GET", "POST"], include_in_schema=False)
+        return router
 
     def only_leader(self, name: str, *, redirect: bool = False) -> Callable[[HTTPConnection], Awaitable[AsyncLease]]:
         """A dependency that lets only the leader of ``name`` answer: ``Depends(jobs.only_leader("prices"))``.

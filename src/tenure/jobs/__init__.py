@@ -5,7 +5,7 @@ from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
 from tenure.jobs.errors import NonRetryableError, NotDone
 from tenure.jobs.health import Problem
-from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun, SkippedTimes
+from tenure.jobs.status import Doubt, JobState, RunFailure, RunState, ScheduledRun, SkippedTimes
 
 __all__ = [
     "AsyncJob",
@@ -19,6 +19,7 @@ __all__ = [
     "NotDone",
     "Problem",
     "Run",
+    "RunFailure",
     "RunState",
     "ScheduledRun",
     "SkippedTimes",

@@ -31,7 +31,7 @@ from tenure.jobs.records import (
     Step,
     StoredRun,
 )
-from tenure.jobs.status import Doubt, JobState, RunState
+from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
 from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
 from tenure.jobs.times import ms_of
 from tenure.jobs.values import RunId, id_text, pack
@@ -102,6 +102,14 @@ class AsyncJobs:
             runs = [run for job in sorted(opened) for run in opened[job] if state in (None, run.state)]
         return map(status.run_state, runs)
 
+    async def failures(self, name: str) -> list[RunFailure]:
+        """The runs of a job that have had a failure within its ``retention``, newest first, also those that succeeded later.
+
+        It reads all runs that the job keeps, so do not poll it. Raises UsageError if the job is not registered.
+        """
+        await self._registration(name)
+        return await status.read_failures(self._storage, name)
+
     async def duplicates(self, name: str | None = None) -> list[Doubt]:
         """The calls that may have happened twice, oldest first.
 
@@ -158,7 +166,8 @@ class AsyncJobs:
             raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
         id, stored = id_text(id), pack(result, "the result", RESULT_MAX_BYTES)
         storage, run = self._storage, await self._open_run(name, id)
-        if done and (result is not None or step) and (missing := _step_without_result(run, step)) is not None:
+        supplies = done and token is None and (result is not None or step)
+        if supplies and (missing := _step_without_result(run, step)) is not None:
             missing.result, missing.result_missing, missing.first_sent = stored, False, None
             await storage.apply(run, states.retried(run))
             return
@@ -402,6 +411,7 @@ class Jobs:
     problems = _blocking(AsyncJobs.problems)
     run = _blocking(AsyncJobs.run)
     runs = _blocking(AsyncJobs.runs)
+    failures = _blocking(AsyncJobs.failures)
     duplicates = _blocking(AsyncJobs.duplicates)
     submit = _blocking(AsyncJobs.submit)
     resolve = _blocking(AsyncJobs.resolve)

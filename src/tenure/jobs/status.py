@@ -89,6 +89,25 @@ class RunState:
 
 
 @dataclass(frozen=True, slots=True)
+class RunFailure:
+    """The last failed attempt of a run.
+
+    Attributes:
+        state: the run's state now. It is ``"done"`` if a later attempt has succeeded.
+        at, node_id: when the attempt failed, and on which worker.
+        traceback: files, lines and functions. None if no exception was raised, as when the worker died.
+    """
+
+    job: str
+    id: str
+    state: State
+    at: datetime
+    node_id: str | None
+    error: str
+    traceback: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduledRun:
     """The run for one scheduled time. All times are in UTC.
 
@@ -280,6 +299,35 @@ async def read_open_runs(
     return by_job
 
 
+async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
+    """The last failure of each run that is still kept, newest first. It reads all of the job's runs."""
+    found: dict[str, RunFailure] = {}
+    # The entries of other schedulers have no runs, only a history.
+    history = await storage.read(JobHistory, name) or JobHistory()
+    for each in history.runs:
+        if each.state == "failed" and each.error:
+            last = history.failures and history.failures.last
+            traceback = last.traceback if last and last.at == each.ended else None
+            found[each.id] = RunFailure(
+                name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
+            )
+    async for run in storage.runs(name_slot(name)):
+        for failure in run.failures[-1:]:
+            found[run.id] = RunFailure(
+                name, run.id, run.state, moment(failure.at), failure.node_id, failure.error, run.traceback
+            )
+    return sorted(found.values(), key=lambda each: (each.at, each.id), reverse=True)
+
+
+def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) -> list[list[RunFailure]]:
+    """Group the failures of one day that have the same exception type and traceback, so that a flood hides no other failure."""
+    groups: dict[object, list[RunFailure]] = {}
+    for each in failures:
+        day = (each.at.timestamp() + utc_offset_s) // 86_400
+        groups.setdefault((day, each.error.partition(":")[0], each.traceback), []).append(each)
+    return list(groups.values())
+
+
 def _age(entry: Entry) -> float:
     return entry.run.wake_at or entry.run.created
 
@@ -318,6 +366,12 @@ def open_call(run: StoredRun) -> Doubt | None:
     """The newest call of the run whose outcome is unknown."""
     found = run.current.open_step()
     return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
+
+
+def open_calls(run: StoredRun) -> list[Doubt]:
+    """The same for each item in progress."""
+    steps = [found for work in run.work if (found := work.open_step())]
+    return [_doubt(run.job, run.id, name, step.key, step.intents[-1]) for name, step in steps]
 
 
 def duplicate_call(duplicate: Duplicate) -> Doubt:

@@ -8,11 +8,14 @@ from typing import Any, Final
 
 from tenure.core.plain import plain
 from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
+from tenure.jobs.records import StoredRun
+from tenure.jobs.status import RunFailure, group_failures, open_call
 from tenure.web import words
-from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record
+from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record, shown_state
 
 ROWS_MAX: Final = 100
 PROBLEMS_MAX: Final = 20
+IDS_MAX: Final = 5
 _FILTERS: Final[dict[str, Callable[[JobView], object]]] = {
     "all": lambda job: True,
     "problems": lambda job: job.findings,
@@ -30,7 +33,7 @@ GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
         ],
     ),
     "job_runs": (
-        "Open runs by state.",
+        "Open runs by state. A scheduled run counts as ready once it is due.",
         lambda job: [
             (f',state="{state}"', job.counts[state]) for state in OPEN_STATES if job.status.about.kind == "job"
         ],
@@ -45,8 +48,8 @@ GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
         lambda job: [("", job.running.running_for if job.running else 0)],
     ),
     "job_oldest_run_timestamp_seconds": (
-        "When the oldest open run was created.",
-        lambda job: [("", run.created) for run in job.status.open[:1]],
+        "When the oldest open run began, or became due if it has not begun. Runs that are not due yet do not count.",
+        lambda job: [("", job.oldest)],
     ),
     "job_last_success_timestamp_seconds": (
         "When a run last succeeded.",
@@ -74,6 +77,7 @@ def _row(job: JobView) -> dict[str, Any]:
         "below": status.control.below,
         "requested": status.requested,
         "next_run": None if status.next_ms is None else status.next_ms / 1000,
+        "next_due": job.next_due,
         "usual": job.usual,
         "usual_items": job.done[0].items if job.done else None,
         "counts": job.counts,
@@ -123,6 +127,7 @@ def details(job: JobView, now: float, run: RunView | None) -> Any:
             **_row(job),
             "problems": [_problem(finding, now) for finding in job.findings],
             "open": job.urgent,
+            "doubts": job.doubts.most_common(PROBLEMS_MAX),
             "history": job.recent,
             "run": run,
             # The entries of other schedulers are not served by workers.
@@ -133,6 +138,35 @@ def details(job: JobView, now: float, run: RunView | None) -> Any:
             "duplicates": status.duplicates[-ROWS_MAX:],
         }
     )
+
+
+def failure_groups(failures: Sequence[RunFailure], search: str, utc_offset_s: float) -> Any:
+    """The newest groups of the failures whose run, error or traceback contains every word of ``search``."""
+    terms = search.lower().split()
+    found = [
+        each for each in failures if all(term in f"{each.id} {each.error} {each.traceback}".lower() for term in terms)
+    ]
+    groups = group_failures(found, utc_offset_s)
+    rows = [
+        {
+            **plain(newest),
+            "at": newest.at.timestamp(),
+            "more": len(others),
+            "others": [each.id for each in others[:IDS_MAX]],
+        }
+        for newest, *others in groups[:ROWS_MAX]
+    ]
+    return {"total": len(failures), "found": len(groups), "groups": rows}
+
+
+def selection(runs: Sequence[StoredRun], now: float, state: str, step: str | None) -> Any:
+    """All runs in a state, for a command that concerns them all. Unlike the other answers, this one grows with their number."""
+    calls = [(run, open_call(run)) for run in runs if shown_state(run, now) == state]
+    chosen = [(run, call) for run, call in calls if step in (None, call and call.step)]
+    return {
+        "runs": [{"id": run.id, "token": call and call.token} for run, call in chosen],
+        "workers": sorted({call.node_id for _, call in chosen if call and call.node_id})[:PROBLEMS_MAX],
+    }
 
 
 def gauges(jobs: Sequence[JobView] | None) -> str:

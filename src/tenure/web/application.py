@@ -7,9 +7,11 @@ import base64
 import contextlib
 import hmac
 import json
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from importlib.resources import files
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from tenure.core import arguments
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
@@ -18,10 +20,11 @@ from tenure.core.plain import plain
 from tenure.core.runtime.extras import extra
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.records import error_text
-from tenure.jobs.status import read_record
+from tenure.jobs.status import read_open_runs, read_record
 from tenure.jobs.storage import name_slot
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
-from tenure.web.answers import details, gauges, overview
+from tenure.web import commands
+from tenure.web.answers import details, failure_groups, gauges, overview, selection
 from tenure.web.holders import backend_gauges
 from tenure.web.jobs import from_record
 from tenure.web.snapshots import Snapshots
@@ -33,8 +36,12 @@ with extra("web"):
     from starlette.responses import RedirectResponse, Response, StreamingResponse
     from starlette.routing import Route
 
+log = logging.getLogger(__name__)
+
 Role: TypeAlias = Literal["viewer", "admin"]
 
+# The key of the ASGI scope under which a hosting application passes its ``HostSession``.
+HOST_SESSION: Final = "tenure.session"
 ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
 _SCORERS: Final[dict[str, Scorer]] = {
@@ -43,14 +50,33 @@ _SCORERS: Final[dict[str, Scorer]] = {
     "recent_success": RecentSuccessScorer(),
     "idle_time": IdleTimeScorer(),
 }
-_SCRIPTS: Final = ("page.kit.js", "page.jobs.js", "page.leases.js", "page.js")
+_SCRIPTS: Final = ("page.kit.js", "page.jobs.js", "page.runs.js", "page.leases.js", "page.js")
 _PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "no-referrer",
+    # Over HTTPS, the CSRF protection of a hosting application may check the referrer.
+    "Referrer-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardUser:
+    """Somebody whom your application's own authentication lets use the dashboard.
+
+    Attributes:
+        name: logged with each command that they give.
+        admin: they may also give commands. Otherwise they have read-only access.
+    """
+
+    name: str
+    admin: bool = False
+
+
+class HostSession(NamedTuple):
+    user: DashboardUser | None
+    csrf: tuple[str, str] | None
 
 
 def app(
@@ -83,7 +109,15 @@ def app(
     for name in names:
         arguments.name(name, "a name in metrics_names")
     web = _Application(coordinator.aio, {"viewer": viewer_password, "admin": admin_password}, insecure, names)
-    return Starlette(routes=web.routes(), exception_handlers={CoordinationError: _failed})
+    return Starlette(routes=[*web.routes(), *web.own_routes()], exception_handlers={CoordinationError: _failed})
+
+
+def hosted_app(coordinator: Coordinator) -> Starlette:
+    """The application for ``HostedDashboard``. It has no passwords, and no endless responses."""
+    web = _Application(coordinator.aio, {}, False, ())
+    hosted = Starlette(routes=web.routes(), exception_handlers={CoordinationError: _failed})
+    hosted.router.redirect_slashes = False
+    return hosted
 
 
 class _Application:
@@ -95,18 +129,26 @@ class _Application:
         self._insecure = insecure
         self._snapshots = Snapshots(coordinator, names)
 
-    def routes(self) -> list[Route]:
-        viewer, admin = self._for("viewer"), self._for("admin")
+    def own_routes(self) -> list[Route]:
+        """The routes that a hosted dashboard does not have."""
         return [
             Route("/healthz", _alive),
             Route("/readyz", self._ready),
+            Route("/login", self._for("admin")(_back_to_dashboard)),
+            Route("/api/events", self._for("viewer")(self._events)),
+        ]
+
+    def routes(self) -> list[Route]:
+        viewer, admin = self._for("viewer"), self._for("admin")
+        return [
             Route("/metrics", viewer(self._metrics)),
             Route("/api/jobs", viewer(self._jobs)),
             Route("/api/job", viewer(self._job)),
             Route("/api/overview", viewer(self._overview)),
             Route("/api/leases", viewer(self._leases)),
             Route("/api/name", viewer(self._name)),
-            Route("/api/events", viewer(self._events)),
+            Route("/api/failures", viewer(self._failures)),
+            Route("/api/selection", admin(self._selection)),
             Route("/api/revoke", admin(self._revoke), methods=["POST"]),
             Route("/api/drain", admin(self._drain), methods=["POST"]),
             Route("/api/job", admin(self._steer), methods=["POST"]),
@@ -116,8 +158,11 @@ class _Application:
 
     # Who may.
 
-    def _role(self, request: Request) -> Role | None:
-        """The role that the request has proven."""
+    def _user(self, request: Request) -> DashboardUser | None:
+        """Who the request has proven to come from."""
+        session: HostSession | None = request.scope.get(HOST_SESSION)
+        if session is not None:
+            return session.user
         scheme, _, proof = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "basic":
             try:
@@ -126,8 +171,8 @@ class _Application:
                 user = password = ""
             for role, expected in self._passwords.items():
                 if user == role and expected and hmac.compare_digest(password.encode(), expected.encode()):
-                    return role
-        return "viewer" if self._insecure else None
+                    return DashboardUser(role, admin=role == "admin")
+        return DashboardUser("viewer") if self._insecure else None
 
     def _for(
         self, least: Role
@@ -136,15 +181,17 @@ class _Application:
             async def guarded(request: Request) -> Response:
                 if _from_another_site(request):
                     raise HTTPException(403, "another site may only link to this page")
-                role = self._role(request)
-                if role is None or (least == "admin" and role != "admin"):
+                user = self._user(request)
+                if user is None or (least == "admin" and not user.admin):
+                    if HOST_SESSION in request.scope:
+                        return _json({"error": "You are not logged in, or do not have permission for this."}, 403)
                     raise HTTPException(
                         401, "a password is needed", headers={"WWW-Authenticate": 'Basic realm="tenure"'}
                     )
                 if request.method == "POST" and request.headers.get("x-tenure") != "1":
                     # Another site can make a browser send the password, but not this header.
                     raise HTTPException(403, "the header X-Tenure: 1 is missing")
-                request.state.role = role
+                request.state.user = user
                 response = await answer(request)
                 response.headers.update(_HEADERS)
                 return response
@@ -168,9 +215,14 @@ class _Application:
         ready = await self._snapshots.ready.get() if status is None else status.has_quorum
         promises = self._coordinator.promises
         where = {"promises": promises.sentences(), "status": plain(status)}
-        return _json(
-            {"role": request.state.role, "ready": ready, "store": promises.store, "can": plain(promises), **where}
-        )
+        user, session = request.state.user, request.scope.get(HOST_SESSION)
+        who = {
+            "role": "admin" if user.admin else "viewer",
+            "user": user.name,
+            "can_log_in": self._insecure and not user.admin and bool(self._passwords["admin"]),
+            "csrf": session and session.csrf,
+        }
+        return _json({**who, "ready": ready, "store": promises.store, "can": plain(promises), **where})
 
     async def _leases(self, request: Request) -> Response:
         """Leases whose name or holder contains every word of ``search``."""
@@ -198,6 +250,22 @@ class _Application:
                 record = await read_record(storage, name_slot(name), id)
                 run = None if record is None else from_record(record, storage.now())
         return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run)})
+
+    async def _failures(self, request: Request) -> Response:
+        """``utc_offset`` is in minutes, and decides where the viewer's days begin."""
+        asked = request.query_params
+        try:
+            offset_s = 60 * max(-1440, min(1440, int(asked.get("utc_offset", "0"))))
+        except ValueError:
+            raise HTTPException(400, "utc_offset must be an integer") from None
+        failures = await self._snapshots.failures(asked.get("name", "")).get()
+        return _json(await asyncio.to_thread(failure_groups, failures, asked.get("search", ""), offset_s))
+
+    async def _selection(self, request: Request) -> Response:
+        asked, storage = request.query_params, self._snapshots.storage
+        job = name_slot(asked.get("name", ""))
+        runs = (await read_open_runs(storage, job)).get(job, [])
+        return _json(selection(runs, storage.now(), asked.get("state", ""), asked.get("step")))
 
     async def _metrics(self, request: Request) -> Response:
         try:
@@ -275,29 +343,11 @@ class _Application:
         return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
     async def _steer(self, request: Request) -> Response:
-        """One command of ``coordinator.jobs``. A resolution names the call that the admin has seen."""
-        jobs, asked = self._coordinator.jobs, await _body(request, command=str, name=str)
-        command, name = asked["command"], asked["name"]
-        if command in ("pause", "resume", "run_now"):
-            await getattr(jobs, command)(name)
-        elif command == "dismiss":
-            await jobs.dismiss_duplicates(name)
-        elif command == "retry":
-            await _body(request, id=str)
-            await jobs.retry(
-                name, asked["id"], version=asked.get("version"), clear_suspect=asked.get("clear_suspect", False)
-            )
-        elif command == "cancel":
-            await _body(request, id=str)
-            await jobs.cancel(name, asked["id"])
-        elif command == "resolve":
-            await _body(request, id=str, done=bool, token=int)
-            more = {"result": asked.get("result"), "new_key": asked.get("new_key", False)}
-            await jobs.resolve(name, asked["id"], done=asked["done"], token=asked["token"], **more)
-        else:
-            raise HTTPException(400, "command must be pause, resume, run_now, dismiss, retry, cancel or resolve")
-        self._snapshots.jobs.expire()
-        return _json({"done": command})
+        asked = await _body(request, command=str, name=str)
+        try:
+            return _json(await commands.execute(self._coordinator, asked))
+        finally:
+            self._snapshots.jobs.expire()
 
     async def _transfer(self, request: Request) -> Response:
         asked = await _body(request, to=str)
@@ -313,6 +363,7 @@ def _from_another_site(request: Request) -> bool:
 
 
 async def _body(request: Request, **fields: type) -> dict[str, Any]:
+    """Read a command, and log who has given it."""
     try:
         found = await request.json()
     except (ValueError, RecursionError, ClientDisconnect):
@@ -321,6 +372,10 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
         raise HTTPException(
             400, "send JSON with " + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items())
         )
+    # A step's result may be confidential. JSON escapes line breaks, so that a value cannot forge a log line.
+    details = json.dumps({name: value for name, value in found.items() if name != "result"}, separators=(",", ":"))
+    action = request.scope["path"].rpartition("/")[2]
+    log.warning("web.command user=%s action=%s request=%s", json.dumps(request.state.user.name), action, details)
     return found
 
 
@@ -331,6 +386,11 @@ def _json(value: object, status: int = 200) -> Response:
 
 async def _alive(request: Request) -> Response:
     return _json({"alive": True})
+
+
+async def _back_to_dashboard(request: Request) -> Response:
+    """A browser asks for a password only after status 401, which no other route sends it if viewers need none."""
+    return RedirectResponse("./", 303)
 
 
 def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:

@@ -17,7 +17,7 @@ from tenure.jobs.status import JobStatus
 from tenure.jobs.values import item_text
 
 # The order in which open runs are listed.
-OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready")
+OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready", "scheduled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +28,10 @@ class RunView:
         state: as in ``RunState``, or ``"retrying"`` for a run that waits after a failed attempt, or ``"sent"`` for Celery beat.
         running_for: seconds since its current attempt began.
         wake_at: when its next attempt is due.
+        in_progress: the items that it is working on.
         items: how many items it has passed, if it is a loop.
-        steps: each with ``name`` and ``done``. One whose outcome is unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
+        steps: each with ``name``, ``done``, ``item`` and ``result_missing``. One whose outcome is unknown also has ``key``, ``token``,
+            ``node_id`` and ``sent``.
     """
 
     id: str
@@ -44,7 +46,7 @@ class RunView:
     wake_at: float | None = None
     version: int | None = None
     attempts: int | None = None
-    item: str | None = None
+    in_progress: Sequence[str] = ()
     items: int | None = None
     parent: str | None = None
     suspect_since: float | None = None
@@ -56,19 +58,24 @@ class RunView:
         return None if self.began is None or self.ended is None else max(0.0, self.ended - self.began)
 
 
-def shown_state(run: StoredRun) -> str:
+def shown_state(run: StoredRun, now: float) -> str:
+    """A scheduled run is part of the backlog only once it is due."""
+    if run.state == "scheduled" and (run.wake_at or 0.0) <= now:
+        return "ready"
     return "retrying" if run.state == "waiting" and run.failing_since is not None else run.state
 
 
 def from_record(run: StoredRun, now: float) -> RunView:
     steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.steps_done]
-    for name, step in run.current.steps.items():
-        steps.append({"name": name, "done": step.done})
-        for call in step.intents[-1:]:
-            steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
+    for work in run.work:
+        item = None if work.item is None else item_text(work.item)
+        for name, step in work.steps.items():
+            steps.append({"name": name, "done": step.done, "item": item, "result_missing": step.result_missing})
+            for call in step.intents[-1:]:
+                steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
     return RunView(
         run.id,
-        shown_state(run),
+        shown_state(run, now),
         run.began,
         run.ended,
         run.node_id,
@@ -79,7 +86,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         wake_at=run.wake_at,
         version=run.version,
         attempts=run.current.attempts,
-        item=None if run.current.item is None else item_text(run.current.item),
+        in_progress=[item_text(work.item) for work in run.work if work.item is not None and not run.finished],
         items=run.items if run.loop and run.parent is None else None,
         parent=run.parent,
         suspect_since=None if run.finished else run.suspect_since,
@@ -97,8 +104,11 @@ class JobView:
     """What is derived from a job's records once for all viewers.
 
     Attributes:
-        status: of its open runs, only the oldest is kept, so that a backlog does not stay in memory.
+        status: without its open runs, so that a backlog does not stay in memory.
         counts: the number of open runs in each of ``OPEN_STATES``.
+        doubts: the number of runs in doubt about each step.
+        oldest: when the oldest open run began, or became due if it has not begun. Runs that are not due yet do not count.
+        next_due: when the first scheduled run is due.
         suspect: the number of open runs about which the store may have lost writes.
         urgent: the first open runs, in the order of ``OPEN_STATES``.
         running: the run whose current attempt is the oldest.
@@ -109,6 +119,9 @@ class JobView:
     status: JobStatus
     findings: list[health.Diagnosis]
     counts: Counter[str] = field(default_factory=Counter)
+    doubts: Counter[str] = field(default_factory=Counter)
+    oldest: float | None = None
+    next_due: float | None = None
     suspect: int = 0
     urgent: list[RunView] = field(default_factory=list)
     running: RunView | None = None
@@ -148,12 +161,23 @@ def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[
     return sorted(jobs, key=lambda job: order[job.findings[0].kind] if job.findings else len(order))
 
 
+def _since(run: StoredRun) -> float:
+    return (run.wake_at if run.state == "scheduled" else run.began) or run.created
+
+
 def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
-    job = JobView(
-        replace(status, open=status.open[:1]), health.findings(status, now), Counter(map(shown_state, status.open))
+    job = JobView(replace(status, open=[]), health.findings(status, now))
+    job.counts = Counter(shown_state(run, now) for run in status.open)
+    job.doubts = Counter(
+        found[0] for run in status.open if run.state == "in_doubt" and (found := run.current.open_step())
     )
+    times = [(shown_state(run, now) == "scheduled", _since(run)) for run in status.open]
+    job.oldest = min((time for ahead, time in times if not ahead), default=None)
+    job.next_due = min((time for ahead, time in times if ahead), default=None)
     job.suspect = sum(run.suspect_since is not None for run in status.open)
-    urgent = sorted(status.open, key=lambda run: (OPEN_STATES.index(shown_state(run)), run.suspect_since is None))
+    urgent = sorted(
+        status.open, key=lambda run: (OPEN_STATES.index(shown_state(run, now)), run.suspect_since is None, _since(run))
+    )
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
     if running := [run for run in status.open if run.state == "running"]:
         job.running = from_record(min(running, key=lambda run: run.attempt_began or now), now)

@@ -17,6 +17,7 @@ const BADGES = {
   paused: ["Paused", "calm", "pause"],
   ready: ["Queued", "calm", "clock"],
   waiting: ["Waiting", "calm", "clock"],
+  scheduled: ["Scheduled", "calm", "clock"],
   cancelled: ["Cancelled", "calm", "dash"],
   new: ["No runs yet", "calm", "dash"],
 };
@@ -64,6 +65,23 @@ function resultGiven() {
   }
 }
 
+const resultField = (placeholder) => h("label.field", "What the step returns, as JSON", h("input", { id: "result", placeholder, autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }));
+const newKeyOption = () => checkbox("new-key", "Use a new idempotency key, because the service remembers an error under this one.");
+
+function supplyAction(job, run, step, named) {
+  const question = {
+    title: `Supply the result of “${step.name}”?`,
+    confirmLabel: "Store it and continue",
+    message: `The step is done, but its result could not be stored. Run ${run.id} continues with the value that you enter, without calling again.`,
+    more: resultField('"ch_123"'),
+  };
+  const body = () => {
+    if (!get("result").value.trim()) throw new Error("Nothing was changed: enter a result.");
+    return { command: "supply", name: job.name, id: run.id, step: step.name, result: resultGiven() };
+  };
+  return button(named ? `Supply result of “${step.name}”` : "Supply result", steer(question, body, `Run ${run.id} continues.`));
+}
+
 function answers(job, run) {
   const step = openStep(run);
   const body = { command: "resolve", name: job.name, id: run.id, token: step.token };
@@ -71,14 +89,14 @@ function answers(job, run) {
     title: `Did “${step.name}” happen?`,
     confirmLabel: "Yes, continue",
     message: `Run ${run.id} continues without calling again. If you are wrong, this step is lost. Ask the service for the key ${step.key}. You cannot take the answer back.`,
-    more: h("label.field", "What the step returns, as JSON", h("input", { id: "result", placeholder: "null", autocomplete: "off", onkeydown: (event) => event.key !== "Enter" })),
+    more: resultField("null"),
   };
   const no = {
     title: `Call “${step.name}” again?`,
     confirmLabel: "Call again",
     danger: true,
     message: `${step.node_id ? `Stop the worker ${step.node_id} first, because it may only be frozen and still make the call. ` : ""}If you are wrong, this step happens twice. You cannot take the answer back.`,
-    more: checkbox("new-key", "Use a new idempotency key, because the service remembers an error under this one."),
+    more: newKeyOption(),
   };
   return [
     button("It happened", steer(yes, () => ({ ...body, done: true, result: resultGiven() }), `Run ${run.id} continues.`)),
@@ -96,7 +114,11 @@ function runActions(job, run, all) {
   const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry it", message: `${RETRY_MESSAGE}${version}`, more };
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null, clear_suspect: suspect && get("clear-suspect").checked });
   const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel it permanently", danger: true, message: CANCEL_MESSAGE };
+  const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start it", message: `It starts now instead of ${date(run.wake_at)}, and does not run again then.` };
+  const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing && (step.item ?? null) === (run.in_progress[0] ?? null)) : [];
   return [
+    missing.map((step) => supplyAction(job, run, step, missing.length > 1)),
+    run.state === "scheduled" && button("Start now", steer(start, { ...body, command: "retry" }, `Run ${run.id} starts now.`)),
     (run.state === "in_doubt" || (all && run.state === "failed")) && openStep(run) && answers(job, run),
     (stranded || ["failed", "retrying"].includes(run.state) || (all && suspect && run.state !== "running"))
       && button("Retry", steer(retry, retried, `Run ${run.id} will be retried.`)),
@@ -107,19 +129,6 @@ function runActions(job, run, all) {
 function dismissAction({ name }) {
   const question = { title: `Dismiss the possible duplicates of ${name}?`, confirmLabel: "Dismiss them", message: "The list is cleared, and cannot be restored. Check each call with its service first." };
   return app.admin && button("Dismiss", steer(question, { command: "dismiss", name }, "The list of possible duplicates is cleared."));
-}
-
-// For the failed runs that the admin has seen.
-function failedActions(job) {
-  const ids = job.open.filter((run) => run.state === "failed").map((run) => run.id);
-  const forAll = (command, done, question) => () => confirmThen(question, async () => {
-    for (const id of ids) await ask("api/job", { command, name: job.name, id });
-    return `${ids.length} runs are ${done}.`;
-  });
-  return app.admin && ids.length > 1 && [
-    button(`Retry ${ids.length} failed`, forAll("retry", "retried", { title: `Retry ${ids.length} failed runs?`, confirmLabel: "Retry them", message: `For each: ${RETRY_MESSAGE}` })),
-    button(`Cancel ${ids.length} failed`, forAll("cancel", "cancelled", { title: `Cancel ${ids.length} failed runs?`, confirmLabel: "Cancel them permanently", danger: true, message: `For each: ${CANCEL_MESSAGE}` })),
-  ];
 }
 
 // Small pictures. The newest run stands on the right.
@@ -161,22 +170,25 @@ function durations(job) {
 
 // Nobody knows how many items a loop will have, so the bar compares with earlier runs.
 function progress(job, run) {
-  const counted = given(run.items) || (given(run.item) && !run.parent);
+  const counted = given(run.items) || (run.in_progress.length > 0 && !run.parent);
   const share = counted ? job.usual_items && (run.items || 0) / job.usual_items : job.usual >= 2 && run.running_for / job.usual;
   const step = openStep(run);
   const items = job.usual_items > run.items ? `${number(run.items)} of about ${plural(job.usual_items, "item")}` : plural(run.items || 0, "item");
   const text = counted ? items : step ? `step “${step.name}”` : `for ${duration(run.running_for)}`;
-  return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Progress, by earlier runs" }));
+  return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Progress, by earlier runs" }),
+    run.in_progress.length > 1 && h("small", `${number(run.in_progress.length)} in progress`));
 }
 
 // Problems. The server decides what is one, and writes the message.
 
-function problemLine(job, { kind, run, since, message }, named) {
+function problemLine(job, { kind, run, since, message, affected }, named) {
   return h(`li.${badgeFor(kind)[1]}`, { "data-key": `${job.name} ${kind}` },
     badge(badgeFor(kind)),
     h("div", h("p", named && h("a.name", { href: link("jobs", job.name) }, job.name), h("span", message)),
       app.now - since > OLD_S && h("small", "Began ", relative(since))),
-    h("div.actions", run && [runActions(job, run, false), h("a.button", { href: link("jobs", job.name, run.id) }, "Open run")]));
+    h("div.actions", run && affected === 1 && runActions(job, run, false),
+      named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
+      run ? h("a.button", { href: link("jobs", job.name, run.id) }, "Open run") : kind === "failed" && h("a.button", { href: link("failures", job.name) }, "Tracebacks")));
 }
 
 // The first screen.
@@ -200,8 +212,9 @@ function nextRun(job) {
   const queued = (job.counts.ready || 0) + (job.counts.waiting || 0);
   // Only the server decides whether a time that has passed is late.
   const due = given(job.next_run) && job.next_run < app.now && badgeFor(job.status)[1] !== "bad";
-  const first = job.requested ? "requested" : job.paused ? "paused" : due ? "due" : relative(job.next_run);
-  return [h("span", first), queued > 0 && h("small", `${number(queued)} queued`), job.counts.retrying > 0 && h("small", `${number(job.counts.retrying)} to retry`), job.below > 0 && h("small", `paused below v${job.below}`)];
+  const first = job.requested ? "requested" : job.paused ? "paused" : due ? "due" : relative(job.next_run ?? job.next_due);
+  return [h("span", first), queued > 0 && h("small", `${number(queued)} queued`), job.counts.scheduled > 0 && h("small", `${number(job.counts.scheduled)} scheduled`),
+    job.counts.retrying > 0 && h("small", `${number(job.counts.retrying)} to retry`), job.below > 0 && h("small", `paused below v${job.below}`)];
 }
 
 function jobRow(job) {
@@ -250,10 +263,11 @@ function runRow(job, run) {
   return h("tr", { "data-key": run.id },
     h("td", h("a.name", { href: link("jobs", job.name, run.id), title: run.id }, run.id)),
     h("td", badge(badgeFor(run.state)), given(run.suspect_since) && h("small", "suspect")),
-    h("td", relative(run.began ?? run.created)),
+    h("td", run.state === "scheduled" ? "–" : relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
     h("td", run.state === "running" ? progress(job, run) : run.error ? h("code.error", { title: run.error }, run.error)
+      : run.state === "scheduled" ? h("span", "Due ", relative(run.wake_at), h("span.soft", ` · ${date(run.wake_at)}`))
       : h("span.soft", given(run.items) && plural(run.items, "item"))));
 }
 
@@ -267,24 +281,27 @@ function runSheet(job, run) {
     attempts.push(h("li", badge(badgeFor(run.state)), h("div", h("small", `${run.ended ? date(run.ended) : "now"} · ${run.node_id}`))));
   }
   const steps = run.steps.map((step) => h("li",
-    badge(step.done ? BADGES.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? BADGES.running : BADGES.in_doubt),
-    h("div", h("strong", step.name), step.key && [h("small", step.node_id ? `Called by ${step.node_id}, ${date(step.sent)}` : `May have been called since ${date(step.sent)}`), h("small", "Idempotency key ", h("code", step.key))])));
+    badge(step.done ? BADGES.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? BADGES.running : isOpen(run) ? BADGES.in_doubt : ["Unknown", "warn", "question"]),
+    h("div", h("strong", step.name), given(step.item) && !run.parent && h("span.soft", ` for item ${step.item}`),
+      step.result_missing && h("small", "Its result could not be stored."), step.key && [h("small", step.node_id ? `Called by ${step.node_id}, ${date(step.sent)}` : `May have been called since ${date(step.sent)}`), h("small", "Idempotency key ", h("code", step.key))])));
   return [
     h("p.soft", job.name), h("h2", { id: "details-title" }, run.id),
     h("div.bar", badge(badgeFor(run.state)), h("div.actions", runActions(job, run, true))),
     run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
+    run.state === "cancelled" && openStep(run) && h("p", { id: "unknown-call" }, "A call had begun when this run was cancelled, and its outcome is unknown. Ask the service for the idempotency key below."),
     run.state === "sent" && h("p", "Beat has sent the task. Only Celery knows whether it succeeded."),
     given(run.suspect_since) && h("p", { id: "suspect" }, `This run is suspect: the store may have lost writes about it since ${date(run.suspect_since)}.`),
     run.state === "running" && progress(job, run),
     facts([
       ["Began", run.began && date(run.began)], ["Ended", run.ended && date(run.ended)], ["Took", given(took(run)) && duration(took(run))],
-      ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], ["Next attempt", given(run.wake_at) && relative(run.wake_at)], ["Version", run.version],
-      ["Item", run.item], ["Items passed", given(run.items) && number(run.items)],
+      ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], [run.state === "scheduled" ? "Due" : "Next attempt", given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))]], ["Version", run.version],
+      ["Item", run.in_progress.length === 1 && run.in_progress[0]], ["Items passed", given(run.items) && number(run.items)],
       ["Split off from", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
     ]),
+    run.in_progress.length > 1 && [h("h3", "Items in progress"), h("code.traceback", { id: "items" }, run.in_progress.join("\n"))],
     steps.length > 0 && [h("h3", "Steps"), h("ol.events", { id: "steps" }, steps)],
     attempts.length > 0 && [h("h3", "Recent attempts"), h("ol.events", { id: "attempts" }, attempts.reverse())],
-    run.traceback && [h("h3", "Traceback"), h("code.traceback", run.traceback)],
+    run.traceback && [h("h3", "Traceback of the last failed attempt"), traceback(run.traceback, run.failures.at(-1)?.error)],
   ];
 }
 
@@ -293,7 +310,7 @@ function streakSection({ streak }) {
   return streak && h("section", { id: "streak" },
     h("h2", streak.over ? "Earlier failures" : "Failures", h("span", `${plural(streak.count, "run")} in a row`)),
     h("div.card.padded", h("ol.events", streak.count > 1 ? [line("Last", streak.last), line("First", streak.first)] : line("Failed", streak.last)),
-      streak.last.traceback && h("code.traceback", streak.last.traceback)));
+      streak.last.traceback && traceback(streak.last.traceback)));
 }
 
 function duplicatesSection(job) {
@@ -328,17 +345,19 @@ async function jobTab(name, id) {
   const good = job.history.find((each) => ["done", "sent"].includes(each.state));
   const main = [
     back,
-    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", jobActions(job))),
+    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", h("a.button", { href: link("failures", name) }, "Failures"), jobActions(job))),
     job.problems.length > 0 && h("ul.card.problems", { id: "problems" }, job.problems.map((each) => problemLine(job, each, false))),
     h("div.card.padded", { id: "job-facts" }, facts([
       ["Next run", nextRun(job)], ["Last success", relative(good?.began)], ["Usual duration", duration(job.usual)],
       ["Kind", `${KINDS[job.kind] ?? job.kind}${job.version ? `, version ${job.version}` : ""}`],
     ]), job.history.some((each) => given(took(each))) && durations(job)),
+    bulkErrorsSection(job),
+    bulkSection(job),
     duplicatesSection(job),
     streakSection(job),
     workersSection(job),
     opened > 0 && h("section", { id: "open-runs" },
-      h("div.bar", h("h2", "Open runs", h("span", opened > job.open.length ? `${job.open.length} of ${number(opened)}` : number(opened))), h("div.actions", failedActions(job))),
+      h("div.bar", h("h2", "Open runs", h("span", opened > job.open.length ? `${job.open.length} of ${number(opened)}` : number(opened)))),
       runsTable(job, "open", job.open)),
     h("section", { id: "recent-runs" }, h("h2", "Recent runs"), ended.length ? runsTable(job, "recent", ended) : h("div.card", empty("No run has ended yet", "The 20 most recent runs will be listed here."))),
     skippedSection(job),

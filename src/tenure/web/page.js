@@ -6,7 +6,7 @@ let turn = 0;
 function route() {
   try {
     const [tab, ...parts] = location.hash.slice(2).split("/").map(decodeURIComponent);
-    return [["leases", "store"].includes(tab) ? tab : "jobs", ...parts];
+    return [["leases", "store", "failures"].includes(tab) ? tab : "jobs", ...parts];
   } catch {
     return ["jobs"];
   }
@@ -15,10 +15,11 @@ function route() {
 function showHeader(failed) {
   const { overview, problems } = app;
   const tabs = { jobs: ["Jobs", problems > 0 && h("span.count", number(problems))], leases: "Leases", store: overview?.status ? "Raft group" : "Store" };
-  show(get("tabs"), Object.entries(tabs).map(([tab, label]) => h("a", { href: link(tab), "aria-current": tab === route()[0] && "page" }, label)));
+  show(get("tabs"), Object.entries(tabs).map(([tab, label]) => h("a", { href: link(tab), "aria-current": tab === route()[0].replace("failures", "jobs") && "page" }, label)));
   const good = overview?.ready && !failed;
   const where = overview && (overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview));
-  const text = good ? `${where} · ${overview.role}` : overview?.status && !overview.ready ? "No majority" : "No answer";
+  const text = good ? `${where} · ${overview.user}` : overview?.status && !overview.ready ? "No majority" : "No answer";
+  get("login").hidden = !overview?.can_log_in;
   get("health").className = good ? "good" : "bad";
   if (get("health").textContent !== text) get("health").textContent = text;
   // What was true before must not look like the present.
@@ -29,7 +30,7 @@ function showHeader(failed) {
 }
 
 function showTab({ main, sheet, closed }) {
-  const place = route().slice(0, route()[0] === "jobs" ? 2 : 1).join("/");
+  const place = route().slice(0, ["jobs", "failures"].includes(route()[0]) ? 2 : 1).join("/");
   if (app.place !== place) {
     get("main").replaceChildren();
     if (app.place) { scrollTo(0, 0); get("main").focus({ preventScroll: true }); }
@@ -56,7 +57,8 @@ async function poll() {
     }
     // Only the list of jobs keeps this number up to date.
     if (tab !== "jobs" || name) app.problems = 0;
-    const view = await (tab === "store" ? storeTab() : tab === "leases" ? leasesTab(name) : name ? jobTab(name, id) : jobsTab());
+    const tabs = { store: storeTab, leases: leasesTab, failures: failuresTab, jobs: name ? jobTab : jobsTab };
+    const view = await tabs[tab](name, id);
     if (mine !== turn) return;
     showTab(view);
     showHeader();

@@ -111,11 +111,13 @@ function relative(at) {
 }
 
 async function ask(path, body) {
-  const options = body && { method: "POST", headers: { "X-Tenure": "1", "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  const csrf = app.overview?.csrf ? Object.fromEntries([app.overview.csrf]) : {};
+  const options = body && { method: "POST", headers: { "X-Tenure": "1", "Content-Type": "application/json", ...csrf }, body: JSON.stringify(body) };
   // An address that holds the password, as in http://viewer:…@host/, must not be part of a request.
   const response = await fetch(location.origin + location.pathname + path, { ...options, signal: AbortSignal.timeout(30000) }).catch(() => {
     throw new Error(`This page does not reach its server.${body ? " Look again whether it happened." : ""}`);
   });
+  if (response.redirected) throw new Error("Your session has ended. Reload the page to log in again.");
   const answer = await response.json().catch(() => ({}));
   if (!response.ok) {
     const unknown = body && answer.applied === "unknown" ? " Nobody knows whether it happened: look again in a moment." : "";

@@ -9,7 +9,7 @@ from typing import Final, Generic, TypeVar
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
 from tenure.core.values import ClusterStatus, LeaseInfo
-from tenure.jobs.status import read_status
+from tenure.jobs.status import RunFailure, read_failures, read_status
 from tenure.jobs.storage import JobStorage
 from tenure.web.answers import ROWS_MAX
 from tenure.web.holders import read_holders
@@ -42,13 +42,15 @@ class _Picture(Generic[T]):
         self._good_until = self._taken_at = self._expired_at = float("-inf")
 
     async def get(self, *, fresh: bool = False) -> T:
-        if self.last is not None and not fresh and self._clock() < self._good_until:
-            return self.last
-        if self._reading is None or self._reading.done():
-            self._reading = asyncio.create_task(self._take())
+        if (last := self.last) is not None and not fresh and self._clock() < self._good_until:
+            return last
+        reading = self._reading
+        # Under WSGI, each request has an event loop of its own.
+        if reading is None or reading.done() or reading.get_loop() is not asyncio.get_running_loop():
+            reading = self._reading = asyncio.create_task(self._take())
             # Whoever has asked may be gone when it fails.
-            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(self._reading)
+            reading.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(reading)
 
     def expire(self) -> None:
         """Something has changed, which a reading that is under way may not have seen."""
@@ -60,7 +62,7 @@ class _Picture(Generic[T]):
     async def _take(self) -> T:
         began = self._clock()
         try:
-            self.last = await self._read()
+            self.last = taken = await self._read()
         except Exception:
             self.last = None
             raise
@@ -68,7 +70,7 @@ class _Picture(Generic[T]):
         if began >= self._expired_at:
             least = max(LEAST_AGE_S, POLLS * self._coordinator.promises.poll_interval)
             self._good_until = self._taken_at + max(least, min(MOST_AGE_S, (self._taken_at - began) / self._share))
-        return self.last
+        return taken
 
 
 class Snapshots:
@@ -89,6 +91,13 @@ class Snapshots:
         self.jobs = _Picture(coordinator, self._read_jobs, SHARE)
         self.leases = _Picture(coordinator, self._list, SHARE)
         self.holders = _Picture(coordinator, lambda: read_holders(coordinator, names), SHARE)
+        self._failures: tuple[str, _Picture[list[RunFailure]]] | None = None
+
+    def failures(self, name: str) -> _Picture[list[RunFailure]]:
+        """Only those of the job that was last asked for stay in memory."""
+        if (kept := self._failures) is None or kept[0] != name:
+            kept = self._failures = name, _Picture(self._coordinator, lambda: read_failures(self.storage, name), SHARE)
+        return kept[1]
 
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
         """None on a store."""

@@ -1,0 +1,187 @@
+"""The commands of ``tenure jobs`` that submit or change runs, one or many, and the list of a job's failures."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import re
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+from tenure.cli.output import emit, emit_json, moment, printable
+from tenure.core.coordinator import Coordinator
+from tenure.core.errors import UsageError
+from tenure.core.plain import plain
+from tenure.jobs import bulk
+from tenure.jobs.status import RunState, group_failures
+from tenure.jobs.storage import JobStorage
+
+EXIT_PARTLY_DONE: Final = 1
+PROGRESS_EVERY: Final = 500
+IDS_SHOWN: Final = 5
+_UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+def aware_time(text: str, flag: str) -> datetime:
+    hint = "for example, 2026-01-01T02:00:00Z or 2026-01-01T03:00:00+01:00"
+    try:
+        # Python 3.10 does not accept the suffix Z.
+        found = datetime.fromisoformat(text.replace("Z", "+00:00"))
+    except ValueError:
+        raise UsageError(f"{flag} must be a time in ISO 8601 format, got {text!r}", hint) from None
+    if found.tzinfo is None:
+        raise UsageError(f"{flag} must include a time zone, got {text!r}", hint)
+    return found
+
+
+def _delay_s(text: str) -> float:
+    if (found := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)) is None:
+        raise UsageError(f"--delay must be a duration, got {text!r}", "for example, 90, 15m, 12h or 3d")
+    return float(found[1]) * _UNITS_S[found[2]]
+
+
+def _from_json(text: str, what: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError:
+        raise UsageError(f"{what} {text!r} is not JSON", "a string needs quotes, as in '\"ch_123\"'") from None
+
+
+def traceback_text(traceback: str | None, error: str) -> str:
+    frames = ["Traceback (most recent call last):", *traceback.splitlines()] if traceback else []
+    return "".join(printable(line) + "\n" for line in [*frames, error])
+
+
+def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    found = coordinator.jobs.failures(args.job)
+    if args.json:
+        emit_json({"failures": plain(found)})
+        return 0
+    for group in group_failures(found):
+        newest, others = group[0], [each.id for each in group[1 : IDS_SHOWN + 1]]
+        where = f" on {newest.node_id}" if newest.node_id else ""
+        emit(printable(f"{newest.at:%A} {moment(newest.at)}  run {newest.id}{where}, now {newest.state}") + "\n")
+        if others:
+            more = ", ..." * (len(group) - 1 > len(others))
+            emit(printable(f"and {len(group) - 1} more like it that day: {', '.join(others)}{more}") + "\n")
+        emit(traceback_text(newest.traceback, newest.error) + "\n")
+    if not found:
+        emit(f"no run of {printable(args.job)} has failed within its retention\n")
+    return 0
+
+
+def submit(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    values = [_from_json(text, "the argument") for text in args.arguments]
+    at = None if args.at is None else aware_time(args.at, "--at")
+    delay = None if args.delay is None else _delay_s(args.delay)
+    created = coordinator.jobs.submit(args.job, args.id, *values, at=at, delay=delay)
+    run = coordinator.jobs.run(args.job, args.id)
+    if args.json:
+        emit_json({"submitted": created, **plain(run)})
+    else:
+        due = f" for {moment(run.due)}" if run.state == "scheduled" else ""
+        what = "was submitted" if created else "was not submitted, because it already exists"
+        emit(printable(f"{run.id} {what}; it is {run.state}{due}") + "\n")
+    return 0
+
+
+def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -> list[RunState]:
+    """The runs that the ids or one of these flags name. All are read first, so that a wrong id changes nothing."""
+    given = [flag for flag in flags if getattr(args, flag)]
+    if bool(args.ids) + len(given) != 1:
+        choices = ", ".join(f"--{flag}" for flag in flags)
+        raise UsageError("it is not clear which runs you mean", f"pass either their ids, {choices}")
+    if args.ids:
+        return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
+    runs = coordinator.jobs.state(args.job).open
+    if given == ["suspect"]:
+        return [run for run in runs if run.suspect_since is not None and run.state != "running"]
+    state = args.state if given == ["state"] else "failed" if given == ["failed"] else "in_doubt"
+    return [run for run in runs if run.state == state]
+
+
+def _apply(
+    coordinator: Coordinator,
+    args: argparse.Namespace,
+    runs: Sequence[RunState],
+    verb: str,
+    command: Callable[[RunState], Awaitable[object]],
+    line: Callable[[RunState], str],
+) -> int:
+    """Give the command for each run, and report which ones have refused it."""
+    by_id = {run.id: run for run in runs}
+
+    def progress(count: int) -> None:
+        if count % PROGRESS_EVERY == 0:
+            sys.stderr.write(f"tenure: {count} of {len(runs)} runs\n")
+
+    storage = JobStorage(coordinator.aio)
+    errors = asyncio.run(bulk.for_runs(storage, list(by_id), lambda id: command(by_id[id]), progress))
+    if errors and len(args.ids) == 1:
+        raise next(iter(errors.values()))
+    done = [run for run in runs if run.id not in errors]
+    if args.json:
+        emit_json({verb: [run.id for run in done], "errors": {id: error.detail for id, error in errors.items()}})
+    else:
+        emit("".join(printable(line(run)) + "\n" for run in done) if runs else "there are no such runs\n")
+        sys.stderr.writelines(printable(f"tenure: {id}: {error.detail}") + "\n" for id, error in errors.items())
+        if errors:
+            sys.stderr.write(f"tenure: {len(done)} of {len(runs)} runs were {verb}\n")
+    return EXIT_PARTLY_DONE if errors else 0
+
+
+def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    if args.done == args.not_done:
+        raise UsageError("resolve needs exactly one answer", "pass either --done or --not-done")
+    result = None if args.result is None else _from_json(args.result, "--result")
+    runs = _selected(coordinator, args, "all")
+    calls = {run.id: run.doubt for run in runs if run.doubt is not None and args.step in (None, run.doubt.step)}
+    if args.all:
+        runs = [run for run in runs if run.id in calls]
+    for run in runs:
+        # Without a doubt, the command can only supply a result that could not be stored.
+        if run.id not in calls and (args.result is None or args.token is not None):
+            about = "" if args.step is None else f" about step {args.step!r}"
+            hint = "nothing was changed; to supply a missing result, pass --step, --done and --result"
+            raise UsageError(f"run {run.id!r} is not in doubt{about}", hint)
+
+    def command(run: RunState) -> Awaitable[None]:
+        token = calls[run.id].token if run.id in calls and args.token is None else args.token
+        return coordinator.aio.jobs.resolve(
+            args.job, run.id, done=args.done, result=result, new_key=args.new_key, token=token, step=args.step
+        )
+
+    def line(run: RunState) -> str:
+        if (call := calls.get(run.id)) is None:
+            return f"{run.id}: the result is stored, and the run continues"
+        stop = f". Make sure that the worker {call.node_id} has stopped" if call.node_id else ""
+        return f"{run.id}: step {call.step} {'is done' if args.done else 'will call again' + stop}"
+
+    return _apply(coordinator, args, runs, "resolved", command, line)
+
+
+def retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    def command(run: RunState) -> Awaitable[None]:
+        return coordinator.aio.jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
+
+    def line(run: RunState) -> str:
+        stays = run.state == "in_doubt" and not args.clear_suspect
+        note = ", but it stays in doubt unless its step can find out. See 'tenure jobs resolve'" if stays else ""
+        return f"{run.id} starts now" if run.state == "scheduled" else f"{run.id} will be retried{note}"
+
+    runs = _selected(coordinator, args, "failed", "suspect", "state")
+    return _apply(coordinator, args, runs, "retried", command, line)
+
+
+def cancel(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    def command(run: RunState) -> Awaitable[None]:
+        return coordinator.aio.jobs.cancel(args.job, run.id)
+
+    def line(run: RunState) -> str:
+        unknown = run.doubt is not None or run.state == "running"
+        return f"{run.id} is cancelled" + ". 'tenure jobs show' lists any call whose outcome is unknown" * unknown
+
+    return _apply(coordinator, args, _selected(coordinator, args, "failed", "state"), "cancelled", command, line)

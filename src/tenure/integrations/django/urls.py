@@ -1,0 +1,57 @@
+"""The dashboard for the site's staff: ``path("tenure/", include("tenure.integrations.django.urls"))``."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django.conf import settings
+from django.db import transaction
+from django.http import HttpRequest, HttpResponse
+from django.middleware.csrf import get_token
+from django.urls import NoReverseMatch, path, reverse
+from django.views.decorators.csrf import csrf_protect
+
+from tenure.core.errors import UsageError
+from tenure.integrations.django import coordinator
+from tenure.web import DashboardUser
+from tenure.web.hosted import HostedDashboard, HostRequest
+
+_dashboard: Final = HostedDashboard(coordinator)
+
+
+def _answer(request: HttpRequest, path: str = "") -> HttpResponse:
+    user: Any = getattr(request, "user", None)
+    if user is None:
+        raise UsageError(
+            "the dashboard needs Django's authentication", "add SessionMiddleware and AuthenticationMiddleware"
+        )
+    if not user.is_authenticated and not path:
+        return _redirect_to_login(request)
+    is_staff = user.is_active and getattr(user, "is_staff", False)
+    csrf = settings.CSRF_HEADER_NAME.removeprefix("HTTP_").replace("_", "-"), get_token(request)
+    query = request.GET.urlencode().encode()
+    # The CSRF check has consumed the body of a form.
+    body = request.body if request.content_type == "application/json" else b""
+    asked = HostRequest(request.method or "GET", path, query, request.headers.items(), body, csrf)
+    answer = _dashboard.answer_blocking(asked, DashboardUser(user.get_username(), admin=True) if is_staff else None)
+    return HttpResponse(answer.body, status=answer.status, headers=answer.headers)
+
+
+def _redirect_to_login(request: HttpRequest) -> HttpResponse:
+    # This module needs the models of django.contrib.auth, which a project may not have installed.
+    from django.contrib.auth.views import redirect_to_login
+
+    try:
+        login_url = reverse("admin:login")
+    except NoReverseMatch:
+        login_url = settings.LOGIN_URL
+    return redirect_to_login(request.get_full_path(), login_url)
+
+
+_view = csrf_protect(_answer)
+# The dashboard polls every second, and writes nothing to the project's databases, so ATOMIC_REQUESTS must not apply.
+for _alias in settings.DATABASES:
+    _view = transaction.non_atomic_requests(_alias)(_view)
+
+app_name = "tenure"
+urlpatterns = [path("", _view, name="dashboard"), path("<path:path>", _view)]

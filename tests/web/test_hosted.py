@@ -1,0 +1,225 @@
+"""The dashboard behind the login of a Django, FastAPI or Flask application, as docs/web.md sets it up."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import tenure
+from tests.docs.markdown import examples
+from tests.integrations.support import Servers
+from tests.support import eventually
+from tests.support_cluster import free_ports
+from tests.web.support_browser import Browser
+
+httpx = pytest.importorskip("httpx")
+pytest.importorskip("starlette")
+
+EXAMPLES = examples("docs/web.md")
+PAUSE, ACTS = {"command": "pause", "name": "mail"}, {"X-Tenure": "1"}
+DJANGO = {
+    "urls.py": EXAMPLES["django_urls"],
+    "settings.py": """
+SECRET_KEY = "x"
+ALLOWED_HOSTS = ["*"]
+ROOT_URLCONF = "urls"
+STATIC_URL = "/static/"
+APPS = "admin auth contenttypes sessions messages".split()
+INSTALLED_APPS = [*(f"django.contrib.{name}" for name in APPS), "tenure.integrations.django"]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3", "ATOMIC_REQUESTS": True}}
+TENURE = {"CONNECT": "database"}
+""",
+    "prepare.py": """
+import django
+django.setup()
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from tenure.integrations.django import coordinator, job
+
+call_command("migrate", verbosity=0, skip_checks=True)
+ada, bob = User.objects.create_user("ada", password="secret", is_staff=True), User.objects.create_user("bob")
+job("mail")(lambda run: None).submit("a")
+""",
+    "visit.py": """
+from prepare import ada, bob, coordinator
+from django.test import Client
+
+client = Client(enforce_csrf_checks=True)
+
+def pause(**headers):
+    order = {"command": "pause", "name": "mail"}
+    return client.post("/tenure/api/job", order, "application/json", headers={"X-Tenure": "1", **headers}).status_code
+
+assert client.get("/tenure/").url == "/admin/login/?next=/tenure/"
+assert client.get("/tenure/api/jobs").status_code == 403
+client.force_login(bob)
+token = {"X-CSRFToken": client.cookies["csrftoken"].value}
+assert [client.get("/tenure/").status_code, client.get("/tenure/api/jobs").status_code, pause(**token)] == [403] * 3
+client.force_login(ada)
+assert b"<title>tenure</title>" in client.get("/tenure/").content
+token = dict([client.get("/tenure/api/overview").json()["csrf"]])
+assert [pause(), pause(Origin="http://evil.example", **token)] == [403, 403]
+assert not coordinator.jobs.state("mail").paused
+assert pause(**token) == 200
+assert client.get("/tenure/api/job?name=mail").json()["paused"]
+""",
+}
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> str:
+    url = f"sqlite:///{tmp_path}/tenure.db"
+    with tenure.connect(url) as coordinator:
+        tenure.job(coordinator, "mail")(lambda run: None).submit("a")
+    return url
+
+
+def run_example(name: str, monkeypatch: pytest.MonkeyPatch, **modules: Any) -> None:
+    for module, contents in modules.items():
+        monkeypatch.setitem(sys.modules, module, SimpleNamespace(**contents))
+    exec(compile(EXAMPLES[name], name, "exec", dont_inherit=True), {})
+
+
+@dataclass
+class User:
+    name: str
+    is_staff: bool
+    is_admin: bool
+
+
+@pytest.fixture
+def fastapi_client(url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    fastapi, testclient = pytest.importorskip("fastapi"), pytest.importorskip("starlette.testclient")
+    from tenure.integrations.starlette import Tenure
+
+    cookie = fastapi.Cookie("")
+
+    def current_user(name: str = cookie) -> User:
+        if not name:
+            raise fastapi.HTTPException(401)
+        return User(name, name != "customer", name == "ada")
+
+    jobs = Tenure(url)
+    app = fastapi.FastAPI(lifespan=jobs.lifespan)
+    accounts = {"User": User, "current_user": current_user}
+    run_example("fastapi_login", monkeypatch, shop={"app": app, "jobs": jobs}, accounts=accounts)
+    with testclient.TestClient(app) as client:
+        yield client
+
+
+def test_fastapi_dependency_guards_the_dashboard(fastapi_client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def statuses(name: str) -> list[int]:
+        fastapi_client.cookies.set("name", name)
+        reads = [fastapi_client.get(f"/ops{path}") for path in ("", "/page.js", "/api/jobs")]
+        return [each.status_code for each in (*reads, fastapi_client.post("/ops/api/job", json=PAUSE, headers=ACTS))]
+
+    assert statuses("") == [401] * 4
+    assert statuses("customer") == [403] * 4
+    assert statuses("intern") == [200, 200, 200, 403]
+    assert "web.command" not in caplog.text
+    assert statuses("ada") == [200] * 4
+    assert 'web.command user="ada" action=job request={"command":"pause","name":"mail"}' in caplog.text
+    assert fastapi_client.post("/ops/api/job", json=PAUSE).status_code == 403, "as a form of another site would"
+    assert fastapi_client.get("/ops/api/events").status_code == 404
+
+
+def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    flask = pytest.importorskip("flask")
+    from tenure.integrations.flask import Tenure
+
+    app = flask.Flask("shop")
+    app.config.update(SECRET_KEY="x", TENURE={"CONNECT": url})
+    jobs, client = Tenure(app), app.test_client()
+    run_example("flask_login", monkeypatch, shop={"app": app, "jobs": jobs})
+    app.register_blueprint(jobs.dashboard(lambda: flask.redirect("/login")), name="redirecting", url_prefix="/other")
+    app.register_blueprint(jobs.dashboard(lambda: "anonymous"), name="mistaken", url_prefix="/mistaken")
+    try:
+        assert [client.get(f"/{path}/").status_code for path in ("ops", "other", "mistaken")] == [403, 302, 500]
+        assert client.post("/ops/api/job", json=PAUSE, headers=ACTS).status_code == 403
+        with client.session_transaction() as session:
+            session.update(name="ada", is_staff=True)
+        assert "<title>tenure</title>" in client.get("/ops", follow_redirects=True).text
+        assert client.post("/ops/api/job", json=PAUSE, headers=ACTS).status_code == 200
+        assert client.get("/ops/api/job?name=mail").json["paused"]
+    finally:
+        jobs.coordinator.close()
+
+
+def test_django_admits_only_staff_and_checks_the_csrf_token(tmp_path: Path) -> None:
+    pytest.importorskip("django")
+    with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:
+        printed = servers.run("python visit.py")
+    assert printed.count("web.command") == printed.count('web.command user="ada"') == 1
+
+
+def serves(url: str) -> bool:
+    try:
+        return bool(httpx.get(url, timeout=30).status_code < 400)
+    except httpx.TransportError:
+        return False
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "server",
+    [
+        "gunicorn 'django.core.wsgi:get_wsgi_application()' --threads 4 -b 127.0.0.1:",
+        "uvicorn --factory django.core.asgi:get_asgi_application --port ",
+    ],
+    ids=["wsgi", "asgi"],
+)
+def test_staff_user_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_path: Path, server: str) -> None:
+    pytest.importorskip("django")
+    port = free_ports(1)[0]
+    with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:
+        servers.run("python prepare.py")
+        servers.start(f"{server}{port}")
+        eventually(lambda: serves(f"http://127.0.0.1:{port}/tenure/"), 60)
+        browser.driver.get(f"http://127.0.0.1:{port}/tenure/")
+        browser.driver.find_element("name", "username").send_keys("ada")
+        browser.driver.find_element("name", "password").send_keys("secret\n")
+        browser.sees("#health", "ada")
+        # This test serves no static files, which the login page has asked for.
+        browser.driver.get_log("browser")
+        browser.press("mail")
+        browser.press("Pause")
+        browser.press("Pause it")
+        browser.sees("#news", "mail is paused")
+        servers.wait_for('web.command user="ada"')
+        browser.driver.delete_all_cookies()
+        browser.sees("#outage", "not logged in")
+        assert "Traceback" not in servers.log()
+
+
+@pytest.mark.long
+def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: Path) -> None:
+    pytest.importorskip("fastapi")
+    port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"]}
+    url = f"http://127.0.0.1:{port}/tenure/"
+    with Servers(tmp_path, files, TENURE_CONNECT="sqlite:///tenure.db", TENURE_ADMIN_PASSWORD="try-it") as servers:
+        servers.start(f"uvicorn shop:app --port {port}")
+        eventually(lambda: serves(url), 60)
+        browser.driver.get(url)
+        browser.sees("header", "viewer", "Log in")
+        # The address answers the password prompt, which a headless browser does not show.
+        browser.open(browser.run("return document.getElementById('login').href"), ("admin", "try-it"))
+        browser.driver.get(url)
+        browser.sees("#health", "admin")
+        assert "Log in" not in browser.text("header")
+        for label in ("billing", "Run now", "Run it"):
+            browser.press(label)
+        browser.sees("#news", "is requested")
+        servers.wait_for("charged 3")

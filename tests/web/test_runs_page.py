@@ -1,0 +1,135 @@
+"""Failures, commands for many runs, and the less common states of a run, in a real browser."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs.records import Failure, StoredRun
+from tenure.jobs.storage import JobStorage
+from tests.jobs.support_jobs import pages
+from tests.support import eventually
+from tests.web.support import ADMIN, VIEWER, serving
+from tests.web.support_browser import Browser
+from tests.web.support_shop import DAY_S, past, timed
+
+pytestmark = pytest.mark.long
+
+Site = tuple[tenure.Coordinator, str]
+FRAMES = '  File "/srv/shop/jobs.py", line 41, in sync_inventory\n  File "/srv/shop/{}.py", line {}, in {}\n'
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator, serving(coordinator) as url:
+        yield coordinator, f"{url}/"
+
+
+def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    past(coordinator, timed("sync-inventory", "job", 3600), 3600, 6.5)
+    storage = JobStorage(coordinator)
+    noon = storage.now() // DAY_S * DAY_S - DAY_S / 2
+    timeout = ("TimeoutError: the warehouse did not answer within 30 s", FRAMES.format("warehouse", 88, "fetch"))
+    missing = ("KeyError: 'sku'", FRAMES.format("stock", 17, "parse_row"))
+    for number, (at, (error, frames)) in enumerate([(noon - 3 * DAY_S, missing), *[(noon, timeout)] * 8]):
+        failures = [Failure(at + number, error, "web-1:811")]
+        run = StoredRun(f"batch-{number}", "i", at, 1, "done", ended=at + 60, failures=failures, traceback=frames)
+        run.job = "sync-inventory"
+        without_loop(storage.save(run))
+    browser.open(url, VIEWER)
+    browser.press("sync-inventory")
+    browser.press("Failures")
+    browser.sees("main", "9 runs with a failure", "And 7 more like it", "in parse_row KeyError: 'sku'")
+    browser.screen(height=660)
+    browser.picture("failures")
+    browser.screen(390, 900)
+    assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
+    browser.screen()
+    browser.type("/")
+    browser.type("sku")
+    eventually(lambda: "TimeoutError" not in browser.text("main"), 30)
+    browser.press("batch-0")
+    browser.sees("#details", "Traceback of the last failed attempt", "in parse_row")
+
+
+def test_all_doubts_about_a_step_are_resolved_and_errors_are_listed(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    job = tenure.job(coordinator, "mail", max_attempts=1)(lambda run, step: run.step(step, lambda key: 1 / 0))
+    for number in range(105):
+        job.run(number, "send" if number else "charge")
+    job.submit("reminder", "send", delay=3 * DAY_S)
+    browser.open(url, ADMIN)
+    browser.press("Show all")
+    browser.sees("#bulk", "104 runs at step “send”", "1 run at step “charge”", "Scheduled 1 run")
+    browser.picture("bulk")
+    browser.press("None happened", "send")
+    browser.sees("#confirm", "Call “send” again in 104 runs?", coordinator.node_id)
+    coordinator.jobs.cancel("mail", 7)
+    assert job.run("late", "send").state == "in_doubt"
+    browser.press("Call again")
+    browser.sees("#news", "103 of 104 runs resolved")
+    browser.sees("#bulk-errors", "has no open run '7'")
+    browser.picture("bulk-errors")
+    assert [run.id for run in coordinator.jobs.runs("mail", state="in_doubt")] == ["0", "late"]
+    browser.press("7", "has no open run")
+    browser.sees("#details", "its outcome is unknown", "Unknown send", "Idempotency key")
+    browser.picture("cancelled")
+
+
+def test_scheduled_run_is_started_and_its_missing_result_supplied(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    got: list[str] = []
+    job = tenure.job(coordinator, "charge", max_attempts=1)(
+        lambda run: got.append(run.step("pay", lambda key: object()).upper())
+    )
+    job.submit("a", delay=3 * DAY_S)
+    browser.open(url, ADMIN)
+    browser.sees("#jobs", "1 scheduled")
+    browser.press("charge")
+    browser.sees("#open", "Scheduled", "Due in ")
+    browser.press("a")
+    browser.sees("#details", "Start now")
+    browser.picture("scheduled")
+    browser.press("Start now")
+    browser.press("Start it")
+    browser.sees("#news", "starts now")
+    assert job.run("a").state == "failed"
+    browser.sees("#details", "Its result could not be stored", "Traceback")
+    browser.picture("missing")
+    browser.press("Supply result")
+    browser.driver.find_element("id", "result").send_keys('"ch_1"')
+    browser.press("Store it and continue")
+    browser.sees("#news", "Run a continues")
+    assert (job.run("a").state, got) == ("done", ["CH_1"])
+
+
+def test_parallel_items_share_one_progress_bar(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    items: list[Any] = [(UUID(int=number), "eu") for number in range(1, 10)]
+    over = threading.Event()
+
+    @tenure.job(coordinator, "billing", each=pages(items), item_concurrency=3)
+    def billing(run: Any, item: Any) -> None:
+        run.step("charge", lambda key: item in items[:4] or over.wait(600))
+
+    with billing:
+        try:
+            billing.submit("night")
+            browser.open(url, VIEWER)
+            browser.sees("#jobs", "4 items", "3 in progress")
+            browser.picture("parallel-list")
+            browser.press("billing")
+            browser.press("night")
+            browser.sees("#steps", *(f'charge for item ["{key}","eu"]' for key, _ in items[4:7]))
+            assert browser.run("return document.querySelectorAll('#details progress').length") == 1
+            browser.picture("parallel")
+        finally:
+            over.set()
