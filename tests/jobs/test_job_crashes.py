@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import uuid4
@@ -14,8 +15,10 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Job, Run
+from tenure.jobs import Job, Run, sweep
+from tenure.jobs.attempt import supervisor
 from tenure.jobs.decorators import definition_of
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import Access
 from tenure.jobs.storage.job_storage import PENDING_S
 from tenure.jobs.worker import dispatcher
@@ -27,6 +30,8 @@ from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
 LOOP = [1, 2, 3]
+# Only the fake clock can use up this timeout.
+TIMEOUT_S = 1000
 LONG = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 
@@ -46,6 +51,8 @@ class Faults:
         self.error: Callable[[], BaseException] = Killed
         self.passed = 0
         self._counting = True
+        self._lock = threading.Lock()
+        self._killed: list[BaseException] | None = None
         real = Access._write
 
         async def write(storage: Access, write: Write) -> Any:
@@ -73,11 +80,29 @@ class Faults:
         finally:
             self._counting = True
 
+    @contextlib.contextmanager
+    def one_process(self) -> Iterator[None]:
+        """A kill in this block stops all threads of the job at their next place. The block ends when they have."""
+        others, self._killed = set(threading.enumerate()), []
+        try:
+            yield
+        finally:
+            for thread in set(threading.enumerate()) - others:
+                if thread.name == "tenure job":
+                    thread.join()
+            self._killed = None
+
     def _pass(self) -> None:
-        if self._counting:
-            self.passed += 1
-            if self.passed in self.chosen:
-                raise self.error()
+        with self._lock:
+            if self._killed:
+                raise Killed
+            if self._counting:
+                self.passed += 1
+                if self.passed in self.chosen:
+                    error = self.error()
+                    if self._killed is not None and isinstance(error, Killed):
+                        self._killed.append(error)
+                    raise error
 
     def each(self, count: int, chosen: tuple[int, ...] = ()) -> Iterator[tuple[int, ...]]:
         """Every choice of ``count`` places. A later place lies in the recovery from the earlier one."""
@@ -100,16 +125,27 @@ def survived() -> contextlib.suppress:
 
 
 class Billing:
-    """A job, its service, and an operator who resolves each doubt truthfully."""
+    """A job, its service, and an operator who resolves each doubt truthfully.
+
+    With a ``timeout``, the first call for customer 1 hangs before its effect, and that for customer 3 after it, until ``hang_ends``.
+    """
 
     def __init__(
-        self, coordinator: tenure.Coordinator, faults: Faults, kind: str, people: list[int], **options: Any
+        self,
+        coordinator: tenure.Coordinator,
+        faults: Faults,
+        kind: str,
+        people: list[int],
+        retry_after: float | None = None,
+        **options: Any,
     ) -> None:
         self.coordinator, self.faults = coordinator, faults
         self._kind, self._people = kind, people
         self._service, self._doubts = Service(knows_keys=kind == "idempotent"), 0
         self._results: set[str] = set()
-        self._refuses = {2}
+        self._refuses, self._retry_after = {2}, retry_after
+        self._hangs = {(1, "before"), (3, "after")} if "timeout" in options else set()
+        self.hang_ends = threading.Event()
         self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "idempotent" else {}
         if kind == "has a lookup":
             self._terms["lookup"] = self._service.by_key.get
@@ -119,10 +155,24 @@ class Billing:
     def _charge(self, who: int, key: str) -> str:
         with self.faults.around():
             if who in self._refuses:
-                # So every loop splits an item off.
+                # So every loop splits an item off, or waits.
                 self._refuses.remove(who)
-                raise tenure.NotDone
-            return self._service.charge(who, key)
+                raise tenure.NotDone(retry_after=self._retry_after)
+            self._hang(who, "before")
+            result = self._service.charge(who, key)
+            self._hang(who, "after")
+            return result
+
+    def _hang(self, who: int, when: str) -> None:
+        if (who, when) in self._hangs:
+            self._hangs.remove((who, when))
+            assert isinstance(self.coordinator, FakeCoordinator)
+            self.coordinator.clock.advance(TIMEOUT_S + 1)
+            assert self.hang_ends.wait(60)
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._service.effects)
 
     def _bill(self, run: Run, who: int = 1) -> None:
         self._results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
@@ -131,11 +181,11 @@ class Billing:
         """This does not depend on the queue, as ``coordinator.jobs.runs`` does."""
         return [json.loads(record.value) for _, record in self.coordinator.records.list("job/run/")]
 
-    def submit(self) -> None:
+    def submit(self, delay: float | None = None) -> None:
         """A submitter repeats a call that has failed. Here it does so only if the run does not exist, to leave the rest to the queue."""
         while not self.stored_runs():
             with survived():
-                self.job.submit("night")
+                self.job.submit("night", delay=delay)
 
     def resolve_doubts(self) -> None:
         for doubt in (run.doubt for run in self.coordinator.jobs.runs() if run.doubt):
@@ -185,6 +235,21 @@ def by_calls_of_run(billing: Billing) -> None:
     billing.finish(work)
 
 
+def by_calls_of_run_with_threads(billing: Billing) -> None:
+    """A call that hangs returns only after its attempt has ended. The threads interleave differently each time."""
+
+    def work() -> None:
+        for id in [run["id"] for run in billing.stored_runs()] or ["night"]:
+            billing.hang_ends.clear()
+            with billing.faults.one_process():
+                try:
+                    billing.job.run(id)
+                finally:
+                    billing.hang_ends.set()
+
+    billing.finish(work)
+
+
 def by_fresh_workers(billing: Billing) -> None:
     """The workers know no id, so they find the runs through the queue or the schedule alone."""
     fake = billing.coordinator
@@ -205,6 +270,21 @@ def by_fresh_workers(billing: Billing) -> None:
 
 def by_submit_and_fresh_workers(billing: Billing) -> None:
     billing.submit()
+    by_fresh_workers(billing)
+
+
+def by_fresh_workers_after_a_delay(billing: Billing) -> None:
+    fake = billing.coordinator
+    assert isinstance(fake, FakeCoordinator)
+    billing.submit(delay=DAY)
+    for seconds in (0, DAY - 60, 59):
+        fake.clock.advance(seconds)
+        with survived():
+            without_loop(sweep.promote(JobStorage(fake)))
+        with survived(), JobDriver(billing.job) as driver:
+            driver.advance(0)
+    assert not billing.has_begun, billing.faults.chosen
+    fake.clock.advance(2)
     by_fresh_workers(billing)
 
 
@@ -302,6 +382,48 @@ def test_every_pair_of_crashes_in_a_loop_charges_everybody_once(
     faults: Faults, backend: Any, way: Any, kind: str
 ) -> None:
     assert count_cases(backend, faults, way, kind, LOOP, 2) > 1000
+
+
+QUICK_AND_LONG = [
+    (Killed, "neither"),
+    pytest.param(no_answer, "neither", marks=LONG),
+    *(pytest.param(error, kind, marks=LONG) for error in (Killed, no_answer) for kind in KINDS[:2]),
+]
+
+
+@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
+@pytest.mark.parametrize("retry_after", [None, pytest.param(0.0, marks=LONG)])
+@pytest.mark.shows("K35")
+def test_fault_anywhere_among_concurrent_items_charges_everybody_once(
+    faults: Faults, error: Any, kind: str, retry_after: float | None
+) -> None:
+    faults.error, people = error, [1, 2, 3, 4]
+    options = {"item_concurrency": 3, "retry_after": retry_after}
+    assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 30
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_every_pair_of_crashes_among_concurrent_items_charges_everybody_once(faults: Faults) -> None:
+    assert count_cases(plain, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
+
+
+@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
+@pytest.mark.parametrize(("people", "width"), [([1], 1), *(pytest.param(LOOP, width, marks=LONG) for width in (1, 3))])
+@pytest.mark.shows("K34")
+def test_fault_anywhere_around_a_timeout_charges_everybody_once(
+    faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int], width: int
+) -> None:
+    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.002)
+    faults.error = error
+    options = {"timeout": TIMEOUT_S, "lease_time": 3600, "item_concurrency": width}
+    assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 20
+
+
+@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
+def test_fault_anywhere_neither_loses_a_delayed_run_nor_starts_it_early(faults: Faults, error: Any, kind: str) -> None:
+    faults.error = error
+    assert count_cases(FakeCoordinator, faults, by_fresh_workers_after_a_delay, kind, [1]) > 20
 
 
 def by_the_schedule(billing: Billing) -> None:
