@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -115,8 +116,24 @@ def test_observer_hears_of_a_failure_that_cannot_be_saved(tenure_local: tenure.C
     assert [type(each.error) for each in seen.failures] == [OSError]
 
 
+def test_immutable_exception_arrives_unchanged(tenure_local: tenure.Coordinator, form: Form) -> None:
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        code: int
+
+    async def charge(key: str) -> None:
+        raise Declined(402)
+
+    async def job(run: Any) -> None:
+        await form.step(run, "charge", charge, retry_on=(Declined,))
+
+    with observing(seen := Recorder()):
+        assert [form.run(tenure_local, job).state for _ in range(2)] == ["waiting", "waiting"]
+    assert [each.error for each in seen.failures] == [Declined(402)] * 2
+
+
 class Broken(JobObserver):
-    def fail(self, *_: object) -> Any:
+    def fail(self, *args: Any, **keywords: Any) -> Any:
         raise SystemExit
 
     traceparent = around_call = on_call_ended = on_job_failure = fail

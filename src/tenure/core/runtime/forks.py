@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 from asyncio import BaseTransport
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -28,25 +28,26 @@ def this_process() -> object:
     return _processes.get(os.getpid()) or _processes.setdefault(os.getpid(), object())
 
 
-@contextlib.contextmanager
-def ending_children() -> Iterator[None]:
-    """Surround the user's code on a thread of ours. A child that this code forks ends when it leaves the block, as a program would.
+class ending_children:
+    """Surround the user's code on one of our threads. A child that this code forks exits when it leaves the block, as a program would.
 
-    Otherwise the child would go on with the thread's loop, and its parent would wait for it for ever.
+    Otherwise the child would continue the thread's loop, and its parent would wait for it for ever. This is a class because
+    ``contextlib.contextmanager`` assigns to an exception's ``__traceback__``, which fails for a frozen dataclass.
     """
-    process, status = this_process(), 0
-    try:
-        yield
-    except BaseException as error:
-        if this_process() is process:
-            raise
-        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
-            status = error.code or 0
-        else:
-            status = 1
-            traceback.print_exc()
-    finally:
-        if this_process() is not process:
+
+    def __enter__(self) -> None:
+        self._process = this_process()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if this_process() is self._process:
+            return
+        status = 0 if error is None else 1
+        try:
+            if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+                status = error.code or 0
+            elif error is not None:
+                traceback.print_exception(error)
+        finally:
             for stream in (sys.stdout, sys.stderr):
                 with contextlib.suppress(Exception):
                     stream.flush()

@@ -97,7 +97,7 @@ class Invocation:
             context.push(lease)
         try:
             self.check_not_withdrawn()
-            with self.observation.around(self.observation.call):
+            with self.observation.around_call():
                 outcome: BaseException | None = await self._body(self)
         except GeneratorExit:
             raise

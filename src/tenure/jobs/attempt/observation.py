@@ -3,13 +3,45 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextvars import Token
+from dataclasses import dataclass, field
 from typing import Final
 
 from tenure.jobs.attempt.claim import EndAttempt
-from tenure.observe.jobs import CallOutcome, JobCall, JobCallResult, current_call, observers
+from tenure.observe.jobs import CallOutcome, GuardedObserver, JobCall, JobCallResult, current_call, observers
 
 _OUTCOMES: Final[dict[str, CallOutcome]] = {"doubted": "in_doubt", "cancelled": "cancelled"}
+
+
+@dataclass(slots=True)
+class _Surrounding:
+    """Makes a call the current one, and enters the observers' context managers.
+
+    The user's exceptions pass through it, and ``contextlib.contextmanager`` would fail on one that is a frozen dataclass.
+    """
+
+    call: JobCall
+    observers: tuple[GuardedObserver, ...]
+    ended: Callable[[JobCall, BaseException | None], None] | None
+    _token: Token[JobCall | None] = field(init=False)
+    _entered: contextlib.ExitStack = field(init=False)
+
+    def __enter__(self) -> None:
+        self._token = current_call.set(self.call)
+        if self.observers:
+            self._entered = contextlib.ExitStack()
+            for each in self.observers:
+                each.enter(self.call, self._entered)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self.observers:
+            self._entered.close()
+        # The garbage collector closes a coroutine in another context.
+        with contextlib.suppress(ValueError):
+            current_call.reset(self._token)
+        if self.ended is not None:
+            self.ended(self.call, error)
 
 
 class Observation:
@@ -27,38 +59,22 @@ class Observation:
         # When each call in progress began. Whoever removes a call reports its end.
         self._open = {call: clock()} if self._observers else {}
 
-    @contextlib.contextmanager
-    def around(self, call: JobCall) -> Iterator[None]:
-        token = current_call.set(call)
-        try:
-            if self._observers and not self._ended:
-                with contextlib.ExitStack() as stack:
-                    for each in self._observers:
-                        each.enter(call, stack)
-                    yield
-            else:
-                yield
-        finally:
-            # The garbage collector closes a coroutine in another context.
-            with contextlib.suppress(ValueError):
-                current_call.reset(token)
+    def around_call(self) -> _Surrounding:
+        return _Surrounding(self.call, () if self._ended else self._observers, None)
 
-    @contextlib.contextmanager
-    def around_step(self, name: str) -> Iterator[None]:
+    def around_step(self, name: str) -> _Surrounding:
         outer = self.call
         call = JobCall("step", outer.job, outer.run_id, outer.item, outer.attempt, name, outer.traceparent)
-        if not self._ended:
-            self.step = name
-            if self._observers:
-                self._open[call] = self._clock()
-        try:
-            with self.around(call):
-                yield
-        except BaseException as error:
-            self._report(call, error)
-            raise
-        self._report(call, None)
-        if not self._ended:
+        if self._ended:
+            return _Surrounding(call, (), None)
+        self.step = name
+        if self._observers:
+            self._open[call] = self._clock()
+        return _Surrounding(call, self._observers, self._step_ended)
+
+    def _step_ended(self, call: JobCall, error: BaseException | None) -> None:
+        self._report(call, error)
+        if error is None and not self._ended:
             self.step = None
 
     def end(self, outcome: BaseException | None) -> None:
