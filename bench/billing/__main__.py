@@ -57,6 +57,7 @@ def parse() -> argparse.Namespace:
     add("--cuts", type=int, help="times that a worker is cut off from a coordinator on TCP (default 1 + kills / 100)")
     add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service charges at every call")
+    add("--item-concurrency", type=int, default=1, metavar="N", help="concurrent items in each loop (default 1)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
     add(
@@ -94,6 +95,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"--no-restart needs --billing-only, and fewer than {WORKERS} kills")
     if options.system != "tenure" and bool(options.connect) != bool(options.database):
         parser.error("with --system, pass both --connect and --database, or neither")
+    if options.item_concurrency < 1 or (options.item_concurrency > 1 and options.system != "tenure"):
+        parser.error("--item-concurrency must be at least 1, and applies only to tenure")
     if options.no_fsync and (options.connect or options.system != "tenure"):
         parser.error("--no-fsync is for new nodes: leave out --connect and --system")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):

@@ -58,6 +58,7 @@ class Director:
             lease=options.lease,
             database=options.database,
             billing_only=options.billing_only,
+            item_concurrency=options.item_concurrency,
         )
         self._workers = Workers(shop, service, self._chance, log)
         self._timers: list[tuple[float, Callable[[], object]]] = []

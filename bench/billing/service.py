@@ -6,7 +6,7 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
@@ -24,9 +24,11 @@ class Payments(ThreadingTCPServer):
         last_caller: by tenant, the worker that called last.
         takeovers: the time of a kill, and of the next call for a tenant of the killed worker.
         down: while this is set, calls have no effect and get no answer. ``dropped`` counts them.
+        limiting: while this is set, calls get HTTP 429, every second one with ``Retry-After``. ``refused`` has their tenants.
+        hangs_next: the next new charge for whose tenant this is true hangs until ``hang_ends`` is set. ``hung`` has their customers.
     """
 
-    request_queue_size = 128
+    request_queue_size = 1024
     daemon_threads = True
 
     def __init__(self, knows_keys: bool, latency_s: float, unanswered: float, seed: int) -> None:
@@ -42,6 +44,11 @@ class Payments(ThreadingTCPServer):
         self.takeovers: list[tuple[float, float]] = []
         self.down = False
         self.dropped = 0
+        self.limiting = False
+        self.refused: list[int] = []
+        self.hangs_next: Callable[[int], bool] | None = None
+        self.hang_ends = threading.Event()
+        self.hung: list[int] = []
         self._knows_keys = knows_keys
         self._keys: dict[str, int] = {}
         self._number = 0
@@ -55,6 +62,14 @@ class Payments(ThreadingTCPServer):
                 yield self
             finally:
                 self.shutdown()
+
+    def hang_if_asked(self, tenant: int, customer: int) -> None:
+        with self._lock:
+            if self.hangs_next is None or customer in self.charges or not self.hangs_next(tenant):
+                return
+            self.hangs_next = None
+            self.hung.append(customer)
+        self.hang_ends.wait()
 
     def book(self, effect: str, tenant: int, customer: int, worker: int, key: str) -> int:
         with self._lock:
@@ -92,6 +107,12 @@ class _Handler(StreamRequestHandler):
         if self.server.down:
             self.server.dropped += 1
             return False
+        if self.server.limiting:
+            self.server.refused.append(int(tenant))
+            header = b"Retry-After: 1\r\n" if len(self.server.refused) % 2 else b""
+            self.wfile.write(b"HTTP/1.1 429 Too Many Requests\r\n%sContent-Length: 0\r\n\r\n" % header)
+            return True
+        self.server.hang_if_asked(int(tenant), int(customer))
         self._travel()
         answer = b"%d" % self.server.book(effect, int(tenant), int(customer), int(worker), key)
         self._travel()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import importlib
 import logging
 import os
+import queue
 import signal
 import threading
 from dataclasses import dataclass
+from http import HTTPStatus
 from http.client import HTTPConnection
 from typing import Any
 
@@ -17,7 +19,19 @@ from bench.billing.cut_off import Network
 
 # Loops that one worker runs at once.
 AT_ONCE = 4
+# A worker's threads share this many connections to the database, because the server has too few for one each.
+CONNECTIONS = 8
 _mine = threading.local()
+_free = threading.Semaphore(CONNECTIONS)
+_idle: queue.SimpleQueue[psycopg.Connection[Any]] = queue.SimpleQueue()
+
+
+class TooManyRequests(Exception):
+    """The service has answered with HTTP 429."""
+
+    def __init__(self, retry_after: str | None) -> None:
+        super().__init__(f"Retry-After: {retry_after}")
+        self.retry_after = retry_after
 
 
 @dataclass(frozen=True)
@@ -31,6 +45,7 @@ class Shop:
         place: the same for a worker and all that replace it.
         serial: different for each process.
         billing_only: leave out the two jobs that write the same row.
+        call_timeout: the seconds after which a call of the service fails. None: it waits for ever.
     """
 
     program: str
@@ -40,6 +55,8 @@ class Shop:
     lease: int
     database: str = ""
     billing_only: bool = False
+    item_concurrency: int = 1
+    call_timeout: float | None = 30
     release: int = 1
     place: int = 0
     serial: int = 0
@@ -56,10 +73,17 @@ class Shop:
 
     def sql(self, statement: str, *values: object) -> list[Any]:
         """Each statement is a transaction, so a frozen worker holds no row locks. Returns the first column."""
-        if not hasattr(_mine, "database") or _mine.database.closed:
-            _mine.database = psycopg.connect(self.database, autocommit=True)
-        cursor = _mine.database.execute(statement, values)
-        return [row[0] for row in cursor] if cursor.description else []
+        with _free:
+            try:
+                database = _idle.get_nowait()
+            except queue.Empty:
+                database = psycopg.connect(self.database, autocommit=True)
+            try:
+                cursor = database.execute(statement, values)
+                return [row[0] for row in cursor] if cursor.description else []
+            finally:
+                if not database.closed:
+                    _idle.put(database)
 
     def customers(self, tenant: int, after: int | None) -> list[int]:
         return self.sql(
@@ -71,13 +95,17 @@ class Shop:
     def post(self, effect: str, tenant: int, customer: int, key: str) -> int:
         """Ask the service for a ``charge`` or a ``receipt``, and return its number."""
         if not hasattr(_mine, "service"):
-            _mine.service = HTTPConnection("127.0.0.1", self.port, timeout=30)
+            _mine.service = HTTPConnection("127.0.0.1", self.port, timeout=self.call_timeout)
         try:
             _mine.service.request("POST", f"/{effect}/{tenant}/{customer}/{self.serial}/{key}")
-            return int(_mine.service.getresponse().read())
+            response = _mine.service.getresponse()
+            body = response.read()
         except OSError:
             _mine.service.close()
             raise
+        if response.status == HTTPStatus.TOO_MANY_REQUESTS:
+            raise TooManyRequests(response.getheader("Retry-After"))
+        return int(body)
 
     def invoice(self, charge: int, customer: int) -> None:
         self.sql("INSERT INTO invoices VALUES (%s, %s, %s) ON CONFLICT DO NOTHING", charge, customer, self.release)

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from bench.billing import compare
 from bench.billing.workers import BACKENDS
 from bench.peers import install
+from bench.queues.loops import measure_loops
 from bench.queues.measure import RESUME_WITHIN_S, Bench
 from bench.queues.setting import Setting
 from bench.report import argument_parser, columns, say, surroundings
@@ -21,7 +22,7 @@ from tests.stores.support_postgresql import DurablePostgres
 
 LIBRARIES = ("tenure", "tenure-step", "procrastinate", "pgqueuer", "dbos")
 PEERS = LIBRARIES[2:]
-PARTS = ("latency", "throughput", "kill", "billing")
+PARTS = ("latency", "throughput", "kill", "billing", "loop")
 WORKER_COUNTS = (1, 4)
 
 DESCRIPTION = """\
@@ -31,7 +32,9 @@ A run does nothing but report its start. In the row tenure-step it does so insid
   latency     from the call of submit until the run starts on one idle worker
   throughput  submits per second from one thread, and runs per second while one or four worker processes drain that backlog
   kill        from the SIGKILL of a worker until its run starts on another worker of the same machine
-  billing     items per second of "python -m bench.billing --calm", for tenure and DBOS
+  billing     items per second of "python -m bench.billing --calm", for tenure and DBOS. Both run twelve loops with one item at a
+              time. tenure is also measured with --item-concurrency, which has no counterpart in that DBOS application.
+  loop        one loop of tenure with --item-concurrency and calls of 100 ms: its share of the ideal rate, and the error of item_rate
 
 All libraries have their default settings unless you pass --concurrency. Use an otherwise idle machine.
 The other libraries are installed into build/peers/ if your environment lacks them.
@@ -46,7 +49,8 @@ def parse() -> argparse.Namespace:
     add("--runs", type=int, default=1000, help="the size of each backlog (default 1000)")
     add("--samples", type=int, default=50, help="of the latency (default 50)")
     add("--kills", type=int, default=3, help="for each library (default 3)")
-    add("--items", type=int, default=3000, help="customers to bill (default 3000)")
+    add("--items", type=int, default=3000, help="customers to bill, and items of the loop (default 3000)")
+    add("--item-concurrency", type=int, default=32, metavar="N", help="of tenure's loops (default 32)")
     add("--concurrency", type=int, help="concurrent runs in each worker, at least 2 (default: the library's own)")
     options = parser.parse_args()
     if options.runs < 10 or min(options.samples, options.kills) < 1 or (options.concurrency or 2) < 2:
@@ -89,9 +93,17 @@ def measure(library: str, server: DurablePostgres, options: argparse.Namespace) 
     return row
 
 
-def bill(system: str, server: DurablePostgres, items: int) -> float:
-    places = (f"--connect={server.new_database()}", f"--database={server.new_database()}")
-    return float(compare.run(f"--system={system}", "--calm", f"--items={items}", *places)["items a second"])
+def bill(server: DurablePostgres, options: argparse.Namespace) -> dict[str, float]:
+    """The items per second of each variant."""
+    variants = {name: f"--system={name}" for name in ("tenure", "dbos") if name in options.only}
+    if "tenure" in variants:
+        width = options.item_concurrency
+        variants[f"tenure with item_concurrency={width}"] = f"--item-concurrency={width}"
+    rates = {}
+    for name, variant in variants.items():
+        places = (f"--connect={server.new_database()}", f"--database={server.new_database()}")
+        rates[name] = float(compare.run(variant, "--calm", f"--items={options.items}", *places)["items a second"])
+    return rates
 
 
 def main() -> None:
@@ -108,7 +120,10 @@ def main() -> None:
                 say(f"{library}: {', '.join(row.values())}", sys.stderr)
                 rows[library] = row
         if "billing" in options.parts:
-            rates = {name: bill(name, server, options.items) for name in ("tenure", "dbos") if name in options.only}
+            rates = bill(server, options)
+        if "loop" in options.parts and "tenure" in options.only:
+            for line in measure_loops(server.new_database(), options.items, options.item_concurrency):
+                say(f"one loop, {line}")
     if rows:
         head = ["", *next(iter(rows.values()))]
         say("\n".join(columns(head, [[library, *row.values()] for library, row in rows.items()])))

@@ -23,7 +23,7 @@ Checks that jobs get through crashes and maintenance without an operator.
 
 {WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run for each order.
 Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts both.
-Each round has worker kills, a rolling deployment, an outage of the service, and the faults of the store:
+Each round has worker kills, a rolling deployment, an outage of the service, HTTP 429, calls that hang, and the faults of the store:
 
   postgresql  a base backup, a vacuum, a crash with and without surviving workers, a switchover to a synchronous standby
   raft        a killed leader, a killed follower, a restart of all nodes with and without surviving workers
@@ -44,6 +44,8 @@ COMMON: dict[str, Fault] = {
     "worker kills": Trial.kill_workers,
     "rolling deployment": Trial.deploy,
     "outage of the service": Trial.interrupt_service,
+    "HTTP 429": Trial.limit_rate,
+    "calls that hang": Trial.hang_calls,
 }
 
 
@@ -56,6 +58,8 @@ def parse() -> argparse.Namespace:
     add("--rate", type=float, default=30, help="the most orders per second (default 30)")
     add("--night", type=int, default=5, metavar="S", help="the time from one nightly run to the next (default 5)")
     add("--customers", type=int, default=25, help="how many are billed each night (default 25)")
+    add("--item-concurrency", type=int, default=4, metavar="N", help="how many are billed concurrently (default 4)")
+    add("--timeout", type=float, default=5, metavar="S", help="the timeout of both jobs (default 5)")
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
@@ -65,8 +69,21 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if unknown := set(options.stores) - set(STORES):
         parser.error(f"unknown store {min(unknown)!r}: choose from {', '.join(STORES)}")
-    if min(options.rounds, options.rate, options.night, options.customers, options.lease) <= 0:
-        parser.error("--rounds, --rate, --night, --customers and --lease must be positive")
+    if (
+        min(
+            options.rounds,
+            options.rate,
+            options.night,
+            options.customers,
+            options.item_concurrency,
+            options.timeout,
+            options.lease,
+        )
+        <= 0
+    ):
+        parser.error(
+            "--rounds, --rate, --night, --customers, --item-concurrency, --timeout and --lease must be positive"
+        )
     return options
 
 
@@ -101,6 +118,8 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
             keys=True,
             lease=options.lease,
             billing_only=servers.loses_writes,
+            item_concurrency=options.item_concurrency,
+            timeout_s=options.timeout,
             night_s=options.night,
             customers_per_night=options.customers,
         )

@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 
 import tenure
-from bench.billing.shop import Shop
+from bench.billing.shop import Shop, TooManyRequests
 from tenure.jobs import Job, Run
 
 # The service files the orders under tenant 0, and each night's charges under the number of that night.
@@ -16,8 +16,10 @@ ORDERS = 0
 
 @dataclass(frozen=True, kw_only=True)
 class NightlyShop(Shop):
-    """``night_s``: the seconds from one night to the next."""
+    """``night_s``: the seconds from one night to the next. ``timeout_s``: the jobs' timeout, which alone ends a call that hangs."""
 
+    call_timeout: float | None = None
+    timeout_s: float
     night_s: int
     customers_per_night: int
 
@@ -31,8 +33,16 @@ class NightlyShop(Shop):
 
 def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job]:
     """Return the nightly job and the job for orders. Unless ``shop.billing_only`` is set, an order has a step without a key."""
-    job = partial(tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5))
+    job = partial(
+        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5), timeout=shop.timeout_s
+    )
     key_ttl = timedelta(days=1)
+
+    def post(effect: str, tenant: int, customer: int, key: str) -> int:
+        try:
+            return shop.post(effect, tenant, customer, key)
+        except TooManyRequests as refusal:
+            raise tenure.NotDone(retry_after=refusal.retry_after) from refusal
 
     def night_of(run: Run) -> int:
         assert run.due is not None
@@ -41,16 +51,16 @@ def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Jo
     def customers(run: Run, after: int | None) -> list[int]:
         return [account for account in shop.accounts(night_of(run)) if after is None or account > after]
 
-    @job("nightly", every=shop.night_s, catch_up="all", each=customers)
+    @job("nightly", every=shop.night_s, catch_up="all", each=customers, item_concurrency=shop.item_concurrency)
     def nightly(run: Run, account: int) -> None:
-        run.step("charge", partial(shop.post, "charge", night_of(run), account), key_ttl=key_ttl)
+        run.step("charge", partial(post, "charge", night_of(run), account), key_ttl=key_ttl)
 
     @job("orders")
     def orders(run: Run, order: int) -> None:
-        run.step("charge", partial(shop.post, "charge", ORDERS, order), key_ttl=key_ttl)
+        run.step("charge", partial(post, "charge", ORDERS, order), key_ttl=key_ttl)
         if not shop.billing_only:
             # Each attempt sends a different key, so the service counts every repetition.
-            run.step("receipt", lambda key: shop.post("receipt", ORDERS, order, f"{key}-{run.token}"))
+            run.step("receipt", lambda key: post("receipt", ORDERS, order, f"{key}-{run.token}"))
 
     return nightly, orders
 

@@ -88,6 +88,24 @@ class Trial:
         self.let_pass(self.options.outage)
         self.service.down = False
 
+    def limit_rate(self) -> None:
+        """Answer with HTTP 429, at least until an order and a customer of the nightly job have been refused."""
+        service, before = self.service, len(self.service.refused)
+        service.limiting = True
+        self.wait(lambda: len({each == ORDERS for each in service.refused[before:]}) == 2, "both jobs are refused")
+        self.let_pass(self.options.outage)
+        service.limiting = False
+
+    def hang_calls(self) -> None:
+        """One charge of each job hangs until it has been repeated. Then it arrives too."""
+        service = self.service
+        service.hang_ends.clear()
+        for tenants in (ORDERS.__ne__, ORDERS.__eq__):
+            service.hangs_next = tenants
+            self.wait(lambda: service.hangs_next is None, "a call hangs")
+        self.wait(lambda: all(each in service.charges for each in service.hung), "the calls that hang are repeated")
+        service.hang_ends.set()
+
     @contextmanager
     def application_down(self) -> Iterator[None]:
         """No worker or submitter survives the block, so none can tell tenure what the store had confirmed before it."""
@@ -154,6 +172,8 @@ class Trial:
             "nights": len(self._nights()),
             "charged once": charged.once,
             "repeats that a key stopped": self.service.repeats,
+            "calls that hung": len(self.service.hung),
+            "calls refused with HTTP 429": len(self.service.refused),
             "receipts sent once": sent.once,
             "receipts in doubt": sent.in_doubt,
         }

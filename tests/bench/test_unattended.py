@@ -13,7 +13,17 @@ from tests.support_required import library, needs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 
-SMALL = ("--rounds=1", "--kills=1", "--outage=0", "--pause=0", "--lease=2", "--night=3", "--customers=3", "--rate=10")
+SMALL = (
+    "--rounds=1",
+    "--kills=1",
+    "--outage=0",
+    "--pause=0",
+    "--lease=2",
+    "--night=3",
+    "--customers=3",
+    "--rate=10",
+    "--timeout=2",
+)
 
 
 def passes(store: str, *options: str) -> None:
