@@ -36,7 +36,7 @@ def work():
     @tenure.job(coordinator, "billing", each=customers)
     def bill(run, customer):
         run.step("charge", lambda key: charge(customer, key), key_ttl=24 * 3600)
-        run.step("receipt", lambda key: mail(customer, key))
+        run.step("receipt", lambda key: mail(customer, key), retry_on=(ConnectionRefusedError,))
 
     # Every worker submits it, and it runs once. For each month, give the job cron="0 2 1 * *" instead.
     bill.submit("january")

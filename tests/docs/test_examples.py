@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
-import tenure
+import pytest
+
 from tests.docs.markdown import examples, markdown_files
-from tests.docs.support_terminals import Reader
-from tests.docs.test_jobs import SHOP
+from tests.docs.support_shop import open_shop
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
 
 EXAMPLES = examples("README.md")
 
@@ -28,20 +28,48 @@ def test_every_example_is_run_here() -> None:
     assert {"electors", "fencing", "security"} <= elsewhere
 
 
+@pytest.mark.timeout(240)
 def test_job_bills_everybody_through_a_kill(tmp_path: Path) -> None:
     assert len([line for line in EXAMPLES["billing"].splitlines() if line]) <= 10
-    with (
-        NodeGroup(tmp_path, 1) as group,
-        tenure.connect(group.endpoints) as coordinator,
-        Reader(tmp_path, TENURE_CONNECT=group.endpoints) as reader,
-    ):
-        reader.save("shop.py", SHOP)
-        reader.save("billing.py", EXAMPLES["billing"])
-        first = reader.start("DIES=1 python billing.py")
-        eventually(lambda: "billing" in coordinator.jobs.names(), 30.0, "the job is registered")
-        coordinator.jobs.run_now("billing")
-        assert first.process.wait(60) != 0
-        reader.start("python billing.py")
-        charges = tmp_path / "charges"
-        eventually(lambda: "\n500 " in charges.read_text(), 60.0, "the last customer is charged")
-    assert sorted(int(line.split()[0]) for line in set(charges.read_text().splitlines())) == list(range(1, 501))
+    with open_shop(tmp_path, EXAMPLES["billing"], customers=25) as shop:
+        shop.stripe.hangs_for = "cus_012"
+        first = shop.start_worker()
+        shop.coordinator.jobs.run_now("billing")
+        assert shop.stripe.hanging.wait(60)
+        first.end(signal.SIGKILL)
+        shop.start_worker()
+        shop.wait_until_billed(shop.customers)
+        assert sorted(shop.stripe.requests) == sorted([*shop.customers, "cus_012"])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
+    program = EXAMPLES["billing"].replace("each=customers", "each=customers, timeout=3")
+    with open_shop(tmp_path, program, customers=3) as shop:
+        shop.stripe.hangs_for = "cus_002"
+        worker = shop.start_worker()
+        shop.coordinator.jobs.run_now("billing")
+        shop.wait_until_billed(shop.customers)
+        assert "job.abandoned" in worker.printed()
+        worker.end(signal.SIGTERM)
+        assert worker.process.returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
+    with open_shop(tmp_path, EXAMPLES["billing"], customers=3) as shop:
+        jobs, shop.stripe.hangs_for = shop.coordinator.jobs, "cus_001"
+        worker = shop.start_worker()
+        jobs.run_now("billing")
+        assert shop.stripe.hanging.wait(60)
+        (hung,) = jobs.runs("billing")
+        jobs.cancel("billing", hung.id)
+        eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker gives up the call")
+        assert jobs.run("billing", hung.id).doubt is not None
+        jobs.run_now("billing")
+        # The new run has new keys, so it charges the first customer again.
+        shop.wait_until_billed(["cus_001", *shop.customers])
+        worker.end(signal.SIGTERM)
+        assert worker.process.returncode == 0

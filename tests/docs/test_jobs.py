@@ -1,92 +1,77 @@
-"""The programs of the page on jobs: 500 customers are billed through a kill, and the page's unit test passes."""
+"""The programs of docs/jobs.md, with the real Stripe package and SMTP."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
+import signal
 from pathlib import Path
 from typing import get_args
 
 import pytest
 
-import tenure
 from tenure.jobs.health import PROBLEM_KINDS
 from tenure.jobs.records import State
-from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
+from tests.docs.support_shop import open_shop
 from tests.house import read
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
 
 PROGRAMS = examples("docs/jobs.md")
-SHOP = """
-import os, signal
-from pathlib import Path
-
-CHARGES = Path("charges")
-count = 500
-
-def reset(customers):
-    global count
-    count = customers
-    CHARGES.write_text("")
-
-class database:
-    def customer_ids(above, limit):
-        return range(above + 1, count + 1)[:limit]
-
-class payments:
-    def charge(customer, idempotency_key):
-        with CHARGES.open("a") as file:
-            print(customer, idempotency_key, file=file)
-        if customer == 110 and "DIES" in os.environ:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    def charged():
-        return sorted(int(line.split()[0]) for line in set(CHARGES.read_text().splitlines()))
-
-class mail:
-    def send(customer, text):
-        pass
-"""
+WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{payment}", "{payment.id}")
 
 
-@pytest.fixture
-def project(tmp_path: Path) -> Path:
-    for name, text in {**PROGRAMS, "shop": SHOP}.items():
-        (tmp_path / f"{name}.py").write_text(text)
-    return tmp_path
-
-
-@pytest.mark.timeout(120)
-def test_billing_takes_under_20_lines_and_survives_a_kill(
-    project: Path, tenure_group: NodeGroup, tenure_coordinator: tenure.Coordinator
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("program", "repeated"),
+    [
+        pytest.param(PROGRAMS["billing"], [], id="id", marks=pytest.mark.long),
+        # The result cannot be stored, so the successor asks Stripe for it again.
+        pytest.param(WHOLE_OBJECT, ["cus_012"], id="whole-object"),
+    ],
+)
+def test_each_receipt_names_its_payment_after_a_kill_between_the_steps(
+    program: str, repeated: list[str], tmp_path: Path
 ) -> None:
-    assert len(PROGRAMS["billing"].splitlines()) < 20
-    jobs, command, variables = (
-        tenure_coordinator.jobs,
-        [sys.executable, "billing.py"],
-        {"TENURE_CONNECT": tenure_group.endpoints},
-    )
-    workers = [subprocess.Popen(command, cwd=project, env=environ({**variables, "DIES": "1"}))]
-    try:
-        eventually(lambda: "billing" in jobs.names(), 30)
+    assert len(program.splitlines()) < 20
+    with open_shop(tmp_path, program, customers=15) as shop:
+        shop.mail.start()
+        first = shop.start_worker("DIES_BEFORE_RECEIPT=cus_012")
+        shop.coordinator.jobs.run_now("billing")
+        assert first.process.wait(60) == -signal.SIGKILL
+        shop.start_worker()
+        shop.wait_until_billed(shop.customers)
+        assert sorted(shop.stripe.requests) == sorted(shop.customers + repeated)
+        assert sorted((mail.to, mail.text) for mail in shop.mail.mails) == [
+            (f"{payment['customer']}@example.com", f"Your payment is {payment['id']}.")
+            for payment in shop.stripe.payments.values()
+        ]
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(("customers", "refused"), [(1, 1), pytest.param(300, 20, marks=pytest.mark.long)])
+def test_all_receipts_are_sent_after_the_mail_server_has_refused_connections(
+    customers: int, refused: int, tmp_path: Path
+) -> None:
+    with open_shop(tmp_path, PROGRAMS["billing"], customers) as shop:
+        jobs = shop.coordinator.jobs
+        shop.start_worker()
         jobs.run_now("billing")
-        assert workers[0].wait(30) == -9
-        workers.append(subprocess.Popen(command, cwd=project, env=environ(variables)))
-        eventually(lambda: jobs.state("billing").runs[-1].outcome == "completed", 60)
-    finally:
-        for worker in workers:
-            worker.kill()
-            worker.wait()
-    calls = (project / "charges").read_text().splitlines()
-    assert (len(calls), sorted(int(line.split()[0]) for line in set(calls))) == (501, list(range(1, 501)))
+        eventually(
+            lambda: sum("ConnectionRefusedError" in (run.error or "") for run in jobs.runs("billing")) >= refused,
+            90,
+            "receipts are refused",
+        )
+        shop.mail.start()
+        shop.wait_until_billed(shop.customers)
+        assert shop.mail.recipients() == [f"{customer}@example.com" for customer in shop.customers]
 
 
-def test_unit_test_of_the_page_passes_without_a_server(project: Path) -> None:
-    command = [sys.executable, "-c", "import test_billing; test_billing.test_each_customer_is_charged_once()"]
-    subprocess.run(command, cwd=project, env=environ({"TENURE_CONNECT": "127.0.0.1:1"}), check=True, timeout=60)
+def test_unit_test_of_the_page_passes_without_a_server(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAMS["billing"], customers=3) as shop:
+        shop.reader.save("test_billing.py", PROGRAMS["test_billing"])
+        test = "import test_billing; test_billing.test_each_customer_is_charged_once()"
+        shop.reader.run(f"TENURE_CONNECT=127.0.0.1:1 python -c '{test}'")
+        assert not shop.stripe.requests
 
 
 @pytest.mark.fast

@@ -65,6 +65,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "shared": ["two readers: True True", "a writer beside them: None", "a reader beside the writer: None"],
     },
     "once": {"gate": ["ALTER TABLE orders ADD COLUMN paid_at", "ready"], "marker": ["Migrated", "AlreadyApplied"]},
+    "retries": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
     "schedules": {
         "every": ["report scheduled in UTC led: report"],
         "asyncio": ["indexed"],

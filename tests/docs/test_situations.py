@@ -24,14 +24,43 @@ PRINTED = {
     "tenant_aggregator": [KILL, KILL, "acme: 300", "globex: 50", "initech: 200"],
     "migration_gate": [KILL, "1 migration was applied", "the replicas see the prices [500, 500, 500]"],
     "cache_warmer": [KILL, "warm: africa america asia", KILL, "warm: africa america asia europe"],
+    "welcome_mail": [
+        KILL,
+        "20 welcome mails for 20 users",
+        "20 reminders are due in 3 days",
+        KILL,
+        "15 reminder mails for 15 users",
+    ],
+    "customer_schedules": [KILL, KILL, "acme: 14 reports for 14 times", "globex: 15 reports for 15 times"],
+    "nightly_command": [
+        KILL,
+        "TimeoutError: the call took longer than the job's timeout of 2 s",
+        "the backup was written",
+        "no command is still running",
+    ],
+    "chat_notification": [
+        KILL,
+        "export: Run january has failed: NonRetryableError: the bucket does not exist",
+        KILL,
+        "the heartbeat continues",
+    ],
 }
+LONG = {"welcome_mail", "customer_schedules", "nightly_command", "chat_notification"}
 PROGRAMS = [
     line.removeprefix("python ") for line in typed("docs/situations.md", "docs/examples/billing.py").splitlines()
 ]
 
 
+@pytest.mark.fast
+def test_page_lists_every_example() -> None:
+    found = {path.stem for path in (ROOT / "docs" / "examples").glob("*.py")} - {"stage"}
+    assert found == {Path(program).stem for program in PROGRAMS} == set(PRINTED)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize(
+    "program", [pytest.param(each, marks=[pytest.mark.long] if Path(each).stem in LONG else []) for each in PROGRAMS]
+)
 def test_example_survives_its_kills(program: str) -> None:
     done = subprocess.run(
         [sys.executable, program], cwd=ROOT, env=environ(), capture_output=True, text=True, check=False

@@ -33,6 +33,7 @@ INSTALLED_APPS = ["shop", "tenure.integrations.django"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 USE_TZ = True
+EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 ROOT_URLCONF = "shop"
 ALLOWED_HOSTS = ["*"]
 """
@@ -362,7 +363,7 @@ def test_laptop_works_on_its_own_database_in_its_own_time_zone(project: Path) ->
         worker = servers.start(typed("docs/integrations/django.md", "tenure work"))
         assert servers.leaders() == {worker.pid}
         servers.run("python manage.py tenure jobs run reorder")
-        servers.wait_for("ordered 1")
+        servers.wait_for("Subject: Order for stock 1")
         with tenure.connect(f"sqlite:///{project}/db.sqlite3-tenure", namespace="shop") as coordinator:
             next_run = coordinator.jobs.state("reorder").next_run
             assert next_run is not None

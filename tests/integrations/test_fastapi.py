@@ -13,6 +13,7 @@ from tests.docs.markdown import examples, typed
 from tests.integrations.support import Servers, stand_ins
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
+from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("fastapi")
@@ -41,7 +42,8 @@ def serve(servers: Servers, command: str, connect: str) -> str:
 def test_laptop_runs_the_job_in_one_worker_and_shows_it(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     url = f"http://127.0.0.1:{port}/tenure"
-    with Servers(tmp_path, FILES) as servers:
+    with MailServer() as mail, Servers(tmp_path, FILES, MAIL_SERVER=mail.address) as servers:
+        mail.start()
         line = typed("docs/integrations/fastapi.md", "uvicorn shop:app")
         servers.start(f"{line.strip().replace('--workers 4', '--workers 2')} --port {port}")
         servers.wait_for("prices refreshed")
@@ -51,8 +53,8 @@ def test_laptop_runs_the_job_in_one_worker_and_shows_it(tmp_path: Path) -> None:
             "the page shows the job",
         )
         servers.run("TENURE_CONNECT=sqlite:///tenure.db python -m tenure jobs run billing")
-        servers.wait_for("charged 3")
-        assert servers.log().count("charged") == 3
+        eventually(lambda: len(mail.mails) >= 3, 40.0, "the invoices arrive")
+        assert mail.recipients() == [f"customer-{number}@example.com" for number in (1, 2, 3)]
 
 
 def test_unit_tests_of_the_page_pass_without_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,31 +69,30 @@ from types import SimpleNamespace
 
 from tenure.testing import JobDriver, every_crash
 
-charged = {}
-
 async def customer_ids(above, limit):
-    return [number for number in (1, 2, 3) if number > above]
+    return [customer for customer in customers if customer > above]
 
-async def charge(customer, idempotency_key):
-    charged[idempotency_key] = customer
-
-database, payments = SimpleNamespace(customer_ids=customer_ids), SimpleNamespace(charge=charge)
+database, customers = SimpleNamespace(customer_ids=customer_ids), []
 
 def check():
     from nightly import charge_each
 
-    for crash in every_crash():
-        charged.clear()
+    for number, crash in enumerate(every_crash()):
+        customers[:] = [f"cus_{number}_{each}" for each in "ab"]
         with JobDriver(charge_each, crash) as driver:
             driver.advance(24 * 3600)
             assert not driver.coordinator.jobs.state("nightly").open, crash
-        assert sorted(charged.values()) == [1, 2, 3], crash
+        print("expected", *customers)
 """
 
 
 def test_async_job_of_the_page_needs_nobody_after_a_crash(tmp_path: Path) -> None:
-    with Servers(tmp_path, {**FILES, "services.py": ASYNC_TEST}) as servers:
-        servers.run("python -c 'import services; services.check()'")
+    files = {**FILES, "services.py": CONFIGURE_STRIPE + ASYNC_TEST}
+    with running_stripe() as stripe, Servers(tmp_path, files, **stripe_variables(stripe)) as servers:
+        printed = servers.run("python -c 'import services; services.check()'")
+        expected = [name for line in printed.splitlines() if line.startswith("expected") for name in line.split()[1:]]
+        assert stripe.charged() == sorted(expected)
+        assert len(stripe.requests) > len(expected), "a crash after a call repeats it"
 
 
 @pytest.mark.parametrize(

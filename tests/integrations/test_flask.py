@@ -12,6 +12,7 @@ from tests.docs.markdown import examples, typed
 from tests.integrations.support import SAY_IF_WORKING, Servers, stand_ins
 from tests.support import eventually
 from tests.support_cluster import free_ports
+from tests.support_services import MailServer
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("flask")
@@ -30,7 +31,11 @@ def sign_up(port: int) -> bool:
 
 def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: Path) -> None:
     port = free_ports(1)[0]
-    with Servers(tmp_path, QUICK) as servers:
+    with (
+        MailServer() as mail,
+        Servers(tmp_path, {**QUICK, "shop.py": QUICK["shop.py"].replace("localhost:8025", mail.address)}) as servers,
+    ):
+        mail.start()
         line = typed("docs/integrations/flask.md", "gunicorn wsgi")
         master = servers.start(f"{line.strip()} --preload -b 127.0.0.1:{port}")
         (first,) = servers.leaders()
@@ -38,9 +43,9 @@ def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: 
         assert all(sign_up(port) for _ in range(3))
         (second,) = servers.leaders()
         assert len({master.pid, first, second}) == 3
-        servers.wait_for("shop welcomes ada")
+        eventually(lambda: mail.mails, 40.0, "the mail arrives")
         assert servers.stop() == [0]
-        assert servers.log().count("welcomes") == 1
+        assert mail.recipients() == ["ada"]
         assert "Traceback" not in servers.log()
 
 

@@ -1,0 +1,71 @@
+"""The surroundings of the billing examples: the module ``shop``, a Raft node, Stripe and a mail server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import tenure
+from tests.docs.support_terminals import Reader, Terminal
+from tests.support import eventually
+from tests.support_cluster import NodeGroup
+from tests.support_services import CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
+
+SHOP = """
+import signal
+
+MAIL_SERVER = os.environ["MAIL_SERVER"]
+CUSTOMERS = [f"cus_{number:03}" for number in range(1, int(os.environ["CUSTOMERS"]) + 1)]
+
+def customers(run, after):
+    return [each for each in CUSTOMERS if each > (after or "")][:10]
+
+def email_of(customer):
+    if customer == os.environ.get("DIES_BEFORE_RECEIPT"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    return f"{customer}@example.com"
+"""
+
+
+@dataclass
+class Shop:
+    customers: list[str]
+    reader: Reader
+    coordinator: tenure.Coordinator
+    stripe: StripeServer
+    mail: MailServer
+
+    def start_worker(self, variables: str = "") -> Terminal:
+        worker = self.reader.start(f"exec env {variables} python billing.py")
+        eventually(lambda: "billing" in self.coordinator.jobs.names(), 60, "the job is registered")
+        return worker
+
+    def wait_until_billed(self, customers: list[str]) -> None:
+        """Every run has finished, and these are all the payments."""
+        jobs = self.coordinator.jobs
+        eventually(lambda: self.stripe.charged() == customers, 90, "each customer is charged once")
+        eventually(lambda: not list(jobs.runs("billing")), 90, "all runs have finished")
+        assert self.stripe.charged() == customers
+
+
+@contextmanager
+def open_shop(directory: Path, program: str, customers: int) -> Iterator[Shop]:
+    """The program is saved as ``billing.py``. The mail server is not started."""
+    with (
+        running_stripe() as stripe,
+        MailServer() as mail,
+        NodeGroup(directory, 1) as group,
+        tenure.connect(group.endpoints) as coordinator,
+        Reader(
+            directory,
+            TENURE_CONNECT=group.endpoints,
+            MAIL_SERVER=mail.address,
+            CUSTOMERS=str(customers),
+            **stripe_variables(stripe),
+        ) as reader,
+    ):
+        reader.save("shop.py", CONFIGURE_STRIPE + SHOP)
+        reader.save("billing.py", program)
+        yield Shop([f"cus_{number:03}" for number in range(1, customers + 1)], reader, coordinator, stripe, mail)

@@ -1,0 +1,49 @@
+"""The program of docs/loops.md slows down when Stripe answers with 429, and finishes afterwards."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+
+import pytest
+
+from tests.docs.markdown import examples
+from tests.docs.support_shop import open_shop
+
+(PROGRAM,) = examples("docs/loops.md").values()
+ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
+ITEM_CONCURRENCY = 16
+
+
+@pytest.mark.timeout(240)
+def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAM, customers=30) as shop:
+        jobs, began = shop.coordinator.jobs, datetime.now(timezone.utc)
+        shop.stripe.rate_limit, shop.stripe.retry_after = 0, "3600"
+        shop.reader.run(ONE_ATTEMPT)
+        (loop,) = jobs.runs("billing")
+        assert loop.state == "waiting"
+        assert loop.due is not None
+        assert loop.due > began + timedelta(minutes=59)
+        assert len(shop.stripe.requests) <= ITEM_CONCURRENCY
+
+        shop.stripe.rate_limit, shop.stripe.declined = math.inf, {shop.customers[-1]}
+        jobs.retry("billing", "january")
+        shop.start_worker()
+        shop.wait_until_billed(shop.customers[:-1])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_loop_pauses_after_429_without_retry_after(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAM, customers=100) as shop:
+        shop.stripe.rate_limit = 0
+        shop.reader.run(ONE_ATTEMPT)
+        assert shop.coordinator.jobs.run("billing", "january").state == "waiting"
+        # The loop pauses after ten refusals, when the other items in progress have ended.
+        assert len(shop.stripe.requests) < 10 + ITEM_CONCURRENCY
+
+        shop.stripe.rate_limit = math.inf
+        shop.start_worker()
+        shop.wait_until_billed(shop.customers)

@@ -1,0 +1,108 @@
+"""The billing job and the welcome mail of docs/integrations/django.md, with the real Stripe package and SMTP."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tests.integrations.support import Servers
+from tests.integrations.test_django import FILES, SETTINGS, project
+from tests.support import eventually
+from tests.support_postgres import running_postgres
+from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
+
+__all__ = ["project"]
+
+MODELS = """
+import uuid
+from django.db import models
+
+class Customer(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    stripe_id = models.CharField(max_length=40)
+    email = models.EmailField()
+"""
+PREPARE = """
+import os, django; django.setup()
+from django.core.management import call_command
+from shop.models import Customer
+
+call_command("migrate", run_syncdb=True, verbosity=0)
+numbers = range(int(os.environ["CUSTOMERS"]))
+Customer.objects.bulk_create(Customer(stripe_id=f"cus_{n:04}", email=f"{n}@example.com") for n in numbers)
+"""
+BILL_AND_WELCOME = """
+from datetime import timedelta
+from shop.jobs import bill, mail, welcome
+from tenure.testing import JobDriver
+
+with JobDriver(mail) as driver:
+    for _ in range(2):
+        welcome(Customer.objects.get(stripe_id="cus_0000"))
+    for hours in (71, 2):
+        driver.advance(timedelta(hours=hours))
+        print("open:", [run.state for run in driver.coordinator.jobs.runs("mail")])
+print("billing:", bill.run("january").state)
+"""
+
+
+def servers_of(project: Path, settings: str, **variables: str) -> Servers:
+    files = {
+        "settings.py": SETTINGS + FILES["settings"] + CONFIGURE_STRIPE + settings,
+        "shop/models.py": MODELS,
+        "shop/jobs.py": FILES["billing"] + FILES["welcome"],
+        "prepare.py": PREPARE,
+        "both.py": PREPARE + BILL_AND_WELCOME,
+    }
+    return Servers(project, files, DJANGO_SETTINGS_MODULE="settings", **variables)
+
+
+@pytest.mark.fast
+def test_examples_are_short() -> None:
+    assert len(FILES["billing"].splitlines()) <= 15
+    assert len([line for line in FILES["welcome"].splitlines() if line]) <= 8
+
+
+def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_three_days(project: Path) -> None:
+    with running_stripe() as stripe, MailServer() as mail:
+        mail.start()
+        smtp = "django.core.mail.backends.smtp.EmailBackend"
+        settings = f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {smtp!r}, '127.0.0.1', {mail.port}"
+        with servers_of(project, settings, CUSTOMERS="5", **stripe_variables(stripe)) as servers:
+            printed = servers.run("python both.py")
+        assert "open: ['scheduled']\nopen: []\nbilling: done\n" in printed
+        assert [each[:2] for each in mail.mails] == [("0@example.com", "Welcome"), ("0@example.com", "Any questions?")]
+        assert stripe.charged() == [f"cus_{number:04}" for number in range(5)]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_5000_customers_are_billed_once_through_a_kill_and_a_lower_rate_limit(project: Path) -> None:
+    psycopg = pytest.importorskip("psycopg")
+    with running_postgres() as url, running_stripe() as stripe:
+        parts = psycopg.conninfo.conninfo_to_dict(url)
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
+        database |= {key.upper(): parts.get(key, "") for key in ("user", "password", "host", "port")}
+        settings = f"DATABASES = {{'default': {database!r}}}"
+        stripe.latency_s, stripe.rate_limit = 0.1, 100
+        with (
+            servers_of(project, settings, CUSTOMERS="5000", **stripe_variables(stripe)) as servers,
+            tenure.connect(url) as coordinator,
+        ):
+            jobs = coordinator.jobs
+            servers.run("python prepare.py")
+            first = servers.start("python manage.py tenure work")
+            eventually(lambda: "billing" in jobs.names(), 60, "the job is registered")
+            jobs.run_now("billing")
+            eventually(lambda: len(stripe.payments) >= 1000, 200, "a fifth is charged")
+            stripe.rate_limit = 0
+            eventually(lambda: "RateLimitError" in servers.log(), 60, "a call is refused")
+            stripe.rate_limit = 100
+            eventually(lambda: len(stripe.payments) >= 2000, 200, "the loop continues")
+            first.kill()
+            servers.start("python manage.py tenure work")
+            eventually(lambda: len(stripe.payments) >= 5000, 400, "everybody is charged")
+            eventually(lambda: not list(jobs.runs("billing")), 60, "all runs have finished")
+        assert stripe.charged() == [f"cus_{number:04}" for number in range(5000)]

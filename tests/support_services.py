@@ -1,0 +1,151 @@
+"""Local servers for the examples that use the real ``stripe`` package and SMTP."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from email import message_from_bytes
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl
+
+import pytest
+
+from tests.support_cluster import free_ports
+
+# What an application does when it starts, except for the address.
+CONFIGURE_STRIPE = """
+import os, stripe
+stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os.environ["STRIPE_API_BASE"], False
+"""
+
+
+class StripeServer(ThreadingHTTPServer):
+    """Creates payments, and answers a known idempotency key with the same payment.
+
+    Attributes:
+        requests: the customer of every request, including repeated and refused ones.
+        rate_limit: it accepts this many requests in any second, and answers the others with 429.
+        retry_after: the ``Retry-After`` header of those answers.
+        declined: the customers whose cards are declined.
+        hangs_for: the first request for this customer takes effect, but is never answered. ``hanging`` is set then.
+    """
+
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _StripeHandler)
+        self.requests: list[str] = []
+        self.payments: dict[str, dict[str, str]] = {}
+        self.latency_s, self.rate_limit = 0.0, math.inf
+        self.retry_after: str | None = None
+        self.declined: set[str] = set()
+        self.hangs_for: str | None = None
+        self.hanging, self.closing = threading.Event(), threading.Event()
+        self._accepted_at: deque[float] = deque()
+        self._lock = threading.Lock()
+
+    def charged(self) -> list[str]:
+        """The customer of each payment, sorted."""
+        with self._lock:
+            return sorted(payment["customer"] for payment in self.payments.values())
+
+    def answer(self, customer: str, key: str) -> tuple[int, object] | None:
+        with self._lock:
+            self.requests.append(customer)
+            now = time.monotonic()
+            while self._accepted_at and self._accepted_at[0] < now - 1:
+                self._accepted_at.popleft()
+            if len(self._accepted_at) >= self.rate_limit:
+                return 429, {"error": {"type": "invalid_request_error", "code": "rate_limit", "message": "Slow down"}}
+            self._accepted_at.append(now)
+            if customer in self.declined:
+                return 402, {"error": {"type": "card_error", "code": "card_declined", "message": "Declined"}}
+            new = {"id": f"pi_{len(self.payments)}", "object": "payment_intent", "customer": customer}
+            payment = self.payments.setdefault(key, new)
+            if customer == self.hangs_for and not self.hanging.is_set():
+                self.hanging.set()
+                return None
+            return 200, payment
+
+
+class _StripeHandler(BaseHTTPRequestHandler):
+    server: StripeServer
+
+    def do_POST(self) -> None:
+        form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
+        if "customer" not in form:
+            # The client was killed while it was sending.
+            return
+        answer = self.server.answer(form["customer"], self.headers["Idempotency-Key"])
+        self.server.closing.wait(None if answer is None else self.server.latency_s)
+        if answer is None:
+            return
+        status, body = answer[0], json.dumps(answer[1]).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        if status == 429 and self.server.retry_after is not None:
+            self.send_header("Retry-After", self.server.retry_after)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Print nothing."""
+
+
+@contextmanager
+def running_stripe() -> Iterator[StripeServer]:
+    pytest.importorskip("stripe")
+    with StripeServer() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.02,))
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.closing.set()
+            server.shutdown()
+            thread.join()
+
+
+def stripe_variables(server: StripeServer) -> dict[str, str]:
+    """The environment for a program that contains ``CONFIGURE_STRIPE``."""
+    return {"STRIPE_API_BASE": f"http://127.0.0.1:{server.server_port}", "no_proxy": "127.0.0.1"}
+
+
+class ReceivedMail(NamedTuple):
+    to: str
+    subject: str
+    text: str
+
+
+class MailServer(ExitStack):
+    """An SMTP server that refuses connections until ``start`` is called. Use it in a ``with`` block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._controller = pytest.importorskip("aiosmtpd.controller").Controller
+        (self.port,) = free_ports(1)
+        self.address = f"127.0.0.1:{self.port}"
+        self.mails: list[ReceivedMail] = []
+
+    def start(self) -> None:
+        controller = self._controller(self, "127.0.0.1", self.port, server_hostname="localhost", ready_timeout=60)
+        controller.start()
+        self.callback(controller.stop)
+
+    def recipients(self) -> list[str]:
+        return sorted(mail.to for mail in self.mails)
+
+    async def handle_DATA(self, server: object, session: object, envelope: Any) -> str:
+        message = message_from_bytes(envelope.content)
+        self.mails.append(ReceivedMail(envelope.rcpt_tos[0], message["Subject"], str(message.get_payload()).strip()))
+        return "250 OK"
