@@ -398,7 +398,7 @@ def test_fault_anywhere_among_concurrent_items_charges_everybody_once(
     faults: Faults, error: Any, kind: str, retry_after: float | None
 ) -> None:
     faults.error, people = error, [1, 2, 3, 4]
-    options = {"item_concurrency": 3, "retry_after": retry_after}
+    options: dict[str, Any] = {"item_concurrency": 3, "retry_after": retry_after}
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 30
 
 
@@ -416,7 +416,7 @@ def test_fault_anywhere_around_a_timeout_charges_everybody_once(
 ) -> None:
     monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.002)
     faults.error = error
-    options = {"timeout": TIMEOUT_S, "lease_time": 3600, "item_concurrency": width}
+    options: dict[str, Any] = {"timeout": TIMEOUT_S, "lease_time": 3600, "item_concurrency": width}
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 20
 
 
