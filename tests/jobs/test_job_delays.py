@@ -81,6 +81,17 @@ def test_worker_whose_clock_is_behind_does_not_start_a_delayed_run(
     assert job.run("a").state == "scheduled"
 
 
+def test_submitter_whose_clock_is_ahead_does_not_make_a_run_start_early(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, wall = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake).now()
+    with monkeypatch.context() as patch:
+        patch.setattr(JobStorage, "clocks", lambda storage: (wall + 90, wall + 90))
+        job.submit("a", at=datetime.fromtimestamp(wall + 60, timezone.utc))
+    job.submit("past", at=datetime.fromtimestamp(wall - DAY, timezone.utc))
+    assert (job.run("a").state, job.run("past").state) == ("scheduled", "done")
+
+
 @pytest.mark.parametrize(
     "options",
     [

@@ -67,7 +67,8 @@ def new_run(
     due = now + seconds(0 if delay is None else delay, "delay") if at is None else at.timestamp()
     if due > now + YEARS_MS / 1000:
         raise UsageError(f"at={at} is more than ten years ahead", "pass an earlier time")
-    if due > now:
+    # This process may not know the store's clock yet, so only a worker decides that ``at`` has passed.
+    if due > now or at is not None:
         states.delay(run, due)
     return run
 
