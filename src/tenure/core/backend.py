@@ -94,6 +94,38 @@ class Loss(NamedTuple):
     copy: bool = False
 
 
+class OutboxRow(NamedTuple):
+    """``written`` is when the row was inserted, in seconds since 1970 by the server's clock."""
+
+    id: int
+    job: str
+    written: float
+    value: bytes
+
+
+class Outbox(Protocol):
+    """A table beside the records, into which the user's own transactions insert submitted runs.
+
+    The methods that take a ``timeout`` block, so call them through ``Backend.ask_outbox``.
+
+    Attributes:
+        identity_query: SQL that returns ``identity()`` on a connection that sees this very table, and anything else on others.
+    """
+
+    identity_query: str
+
+    def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
+        """A statement, followed by the values for its question marks. It inserts a row, and sends the message at the commit."""
+
+    def identity(self, timeout: float) -> str: ...
+    def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
+        """The rows whose ids are above ``after``, in ascending order."""
+
+    def delete(self, ids: Sequence[int], timeout: float) -> None: ...
+    def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
+        """By job, the number of rows and when the oldest was written."""
+
+
 def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
     """Append a loss. If there are too many, the two oldest become one that covers both."""
     if len(losses) < LOSSES_KEPT:
@@ -133,6 +165,7 @@ class Backend(ABC):
         carries_messages: ``subscribe`` and ``Write.message`` work, at least within this process.
         lists_in_order: ``records`` returns the keys in ascending order.
         limits_records: the records have little room, and ``records_used`` works.
+        outbox: None unless the records are in a database whose transactions can submit runs.
 
     Args:
         io: the thread that belongs to this backend and ends with it, if there is one.
@@ -143,6 +176,7 @@ class Backend(ABC):
     carries_messages = False
     lists_in_order = False
     limits_records = False
+    outbox: Outbox | None = None
 
     def __init__(
         self,
@@ -223,6 +257,10 @@ class Backend(ABC):
     def hears_others(self) -> bool:
         """Whether subscribers currently receive the messages of other processes, too."""
         return False
+
+    def ask_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
+        """Make a call of ``outbox`` with the time that is left. It is repeated if it gets no answer."""
+        raise self._lacks("outbox")
 
     def records_used(self, timeout_s: float) -> Call[float]:
         """The share of the room for records that is in use, from 0 to 1."""

@@ -26,7 +26,7 @@ from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured
 from tenure.integrations._leader import Leader, on_a_thread
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
-from tenure.jobs.definition import DEFAULT_ZONE, JobSettings, LoopSettings, ScheduleSettings, takes
+from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -75,6 +75,10 @@ class Application(ABC):
 
     def _timezone(self) -> str | tzinfo:
         return timezone.utc
+
+    def _adapt(self, job: Definition) -> None:
+        """Set what else the framework needs in the definition of each job."""
+        return
 
     def _around(self) -> AbstractContextManager[object]:
         """Surrounds each call of a plain function."""
@@ -136,6 +140,7 @@ class Application(ABC):
         made: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
         if isinstance(made, Job):
             definition_of(made).around_loop = self._around_loop
+        self._adapt(definition_of(made))
         self._declare(name)
         self._jobs.append(made)
         return made

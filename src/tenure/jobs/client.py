@@ -20,6 +20,7 @@ from tenure.jobs.executor import LEASE_WAIT_S, attempt, holding, why_not
 from tenure.jobs.records import Owner, Registration, StoredRun
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, run_lease_name, slot
+from tenure.jobs.transactions import outbox
 from tenure.jobs.values import RunId, id_text, pack
 from tenure.observe.jobs import submitter_traceparent
 
@@ -120,9 +121,18 @@ class Client:
         return run
 
     async def submit(
-        self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
+        self,
+        id: RunId,
+        args: Sequence[object],
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
     ) -> bool:
-        return await self._create(await self._new_run(id, args, at, delay))
+        storage, run = self._storage, await self._new_run(id, args, at, delay)
+        if connection is not None:
+            return await outbox.submit_with(storage, run, connection, add_run)
+        followed = await outbox.submit_in_django(storage, run, add_run) if self._job.follows_django else None
+        return await self._create(run) if followed is None else followed
 
     async def _create(self, run: StoredRun) -> bool:
         if self._expects_duplicates and await status.read_run(self._storage, run.job, run.id) is not None:

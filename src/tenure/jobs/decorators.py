@@ -318,7 +318,14 @@ class Job(_JobBase[F_co]):
     _threads: _Threads
 
     @typed_submit
-    def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
+    def submit(
+        self,
+        id: RunId,
+        *args: object,
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
+    ) -> bool:
         """Add a run. One of the processes that have started the job executes it, and this one need not be among them.
 
         Args:
@@ -327,16 +334,19 @@ class Job(_JobBase[F_co]):
             args: JSON values, ``UUID``, ``Decimal``, ``date`` or ``datetime``, at most 16 KiB together.
             at, delay: do not start it before this aware ``datetime``, or before this many seconds have passed. Until then its state is
                 ``"scheduled"``.
+            connection: submit in this connection's transaction, so that the run exists only if that commits. tenure's store must be
+                the same PostgreSQL database. The jobs of a Django project follow an open ``atomic`` block without this argument.
 
         Returns:
-            False if a run with this id is open, or finished within the job's ``retention``. Then nothing has changed.
+            False if a run with this id is open, or finished within the job's ``retention``. Then nothing has changed. In a
+            transaction that is not known yet, so the result is True, and a duplicate is dropped after the commit.
 
         Raises:
             UsageError: a bad argument. Nothing was sent.
             Unavailable: the run was not submitted, because of an outage, or because a Raft group has no room for more.
             Indeterminate: the run may have been submitted.
         """
-        return without_loop(self._client.submit(id, args, at, delay))
+        return without_loop(self._client.submit(id, args, at, delay, connection))
 
     @typed_run
     def run(self, id: RunId, *args: object) -> RunState:
@@ -378,9 +388,16 @@ class AsyncJob(_JobBase[F_co]):
     _tasks: _Tasks
 
     @typed_submit
-    async def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
+    async def submit(
+        self,
+        id: RunId,
+        *args: object,
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
+    ) -> bool:
         """See ``Job.submit``."""
-        return await self._client.submit(id, args, at, delay)
+        return await self._client.submit(id, args, at, delay, connection)
 
     @typed_run
     async def run(self, id: RunId, *args: object) -> RunState:

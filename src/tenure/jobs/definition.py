@@ -174,6 +174,8 @@ class Definition:
         probe_failure: called with the exception of a failed attempt or of ``on_error``, and whether a retry will follow.
         around_loop: surrounds all items that one thread handles in an attempt. A framework keeps its connections open in it.
         is_thread_bound: whether ``job.run`` must call the function in the current thread, as inside a test's transaction.
+        follows_django: ``submit`` follows the transaction that its caller has open in Django.
+        tidy_at: when each step with ``connection=`` next looks for old rows, by the monotonic clock.
         warned_steps: the steps of which this process has logged that their result cannot be stored.
         started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
         cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
@@ -204,6 +206,8 @@ class Definition:
     probe_failure: Callable[[BaseException, bool], object] = lambda error, will_retry: None
     around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
     is_thread_bound: Callable[[], bool] = lambda: False
+    follows_django: bool = False
+    tidy_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
     started_at: float | None = None
@@ -264,6 +268,7 @@ class Definition:
             stopping=threading.Event(),
             abandoned=AbandonedCalls(self.abandoned.limit),
             warned_steps=set(),
+            tidy_at={},
             started_at=None,
             cursor_ms=None,
         )

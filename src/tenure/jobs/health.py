@@ -75,7 +75,18 @@ def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
 def findings(job: JobStatus, now: float) -> list[Diagnosis]:
     """At most one of each kind, the most urgent first."""
     first: dict[ProblemKind, Diagnosis] = {}
-    checks = (_unreadable, _failed, _no_worker, _overdue, _skipping, _in_doubt, _duplicates, _too_long, _retrying)
+    checks = (
+        _unreadable,
+        _failed,
+        _no_worker,
+        _overdue,
+        _outbox,
+        _skipping,
+        _in_doubt,
+        _duplicates,
+        _too_long,
+        _retrying,
+    )
     for check in checks:
         for finding in check(job, now):
             first.setdefault(finding.kind, finding)
@@ -173,6 +184,15 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     requested = job.requested and not job.control.request_is_paused
     if requested and is_late(max(job.control.requested_ms, resumed_ms) / 1000, patience_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+
+
+def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    if job.outbox is not None and now - job.outbox[1] > LATE_S:
+        count, since = job.outbox
+        what = "A submitted run is" if count == 1 else f"{count} submitted runs are"
+        reason = "Its workers are behind, or run an older release." if job.workers else "No worker has this job."
+        message = f"{what} still in the table tenure_outbox, the oldest for {now - since:.0f} s. {reason}"
+        yield Diagnosis("overdue" if job.workers else "no_worker", since, message, count)
 
 
 def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:

@@ -154,6 +154,7 @@ class StoredRun(Stored):
         loop: whether the job had ``each`` when the run was submitted. None: the next worker decides.
         single_attempt: it belongs to a schedule.
         due_ms: the time of a scheduled run.
+        outbox_written: when the outbox row was written from which a worker has created it.
         requested: it was created by ``run_now``.
         bypassed_pause: the start of the pause that such a run ignores.
         parent: the id of the loop that this item was split off from.
@@ -188,6 +189,7 @@ class StoredRun(Stored):
     loop: bool | None = False
     single_attempt: bool = False
     due_ms: int | None = None
+    outbox_written: float | None = None
     requested: bool = False
     bypassed_pause: int | None = None
     parent: str | None = None

@@ -395,9 +395,11 @@ def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: fl
 
 def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
     """Mark a run that was open or due when the store may have lost writes. A later loss does not move the mark."""
+    # A schedule and an outbox row can create a run again whose first record was lost.
+    origin = run.outbox_written if run.due_ms is None else run.due_ms / 1000
     for loss in losses:
         existed = 0 < (run.first_revision or run.revision) < loss.first_version
-        was_due = run.due_ms is not None and run.parent is None and run.due_ms / 1000 <= loss.until
+        was_due = origin is not None and run.parent is None and origin <= loss.until
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue
         if run.state == "scheduled" and loss.until < (run.wake_at or 0.0):
@@ -406,7 +408,7 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
             continue
         # Nothing about the run can have been lost before its last surviving write, or before it was due.
         last_write = run.updated if run.revision < loss.first_version else run.created
-        earliest = last_write if existed else (run.due_ms or 0) / 1000
+        earliest = last_write if existed else origin or 0.0
         if run.state == "scheduled":
             earliest = max(earliest, run.wake_at or 0.0)
         if run.suspect_since is None:

@@ -184,6 +184,7 @@ class JobStatus:
         open: oldest first. A run whose worker has died is shown as ready.
         saturated: the live workers that no longer serve it, because too many of its calls hang.
         resources_taken_at: when the running runs of other jobs began that share a resource with this one.
+        outbox: how many of its submissions are in the outbox, and when the oldest was written.
         unreadable: why some of its records are missing here.
     """
 
@@ -196,6 +197,7 @@ class JobStatus:
     saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
     resources_taken_at: list[float] = field(default_factory=list)
+    outbox: tuple[int, float] | None = None
     unreadable: str | None = None
 
     @property
@@ -236,13 +238,20 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()
     workers = [worker for lease, worker in sorted(records.items()) if lease in live]
-    for key in {*opened, *(key for key, _ in problems)} - jobs.keys():
+    outbox = storage.backend.outbox
+    submitted = {} if outbox is None else await storage.ask_outbox(outbox.backlog)
+    for key in {
+        *opened,
+        *(key for key in submitted if name in (None, key)),
+        *(key for key, _ in problems),
+    } - jobs.keys():
         jobs[key] = JobStatus(Registration(key, "job"))
     for key, job in jobs.items():
         job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
         job.history, job.open = histories.get(key, job.history), opened.get(key, [])
         job.workers = [worker for worker in workers if key in worker.jobs]
         job.saturated = [worker for worker in workers if key in worker.saturated]
+        job.outbox = submitted.get(key)
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)

@@ -35,7 +35,7 @@ from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import read_record
-from tenure.stores.rules.requests import Rule
+from tenure.stores.rules.requests import AskOutbox, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
@@ -90,6 +90,7 @@ class StoreBackend(Backend):
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
         self.lists_in_order = loop.store.scans_in_order
+        self.outbox = loop.store.outbox()
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
@@ -188,6 +189,13 @@ class StoreBackend(Backend):
             self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
         loop.listen()
         return lambda: loop.subscribers.pop(subscription, None)
+
+    def ask_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
+        def rule(task: Task[T]) -> Rule[T]:
+            answer: T = yield AskOutbox(call)
+            return answer
+
+        return self.task("outbox", rule, timeout_s)
 
     def hears_others(self) -> bool:
         return self.loop.hears_others()

@@ -25,7 +25,7 @@ from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import EVERYBODY, refused
 from tenure.stores.rules.names import RECORDS
-from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, Scan, StoreRequest
+from tenure.stores.rules.requests import AskOutbox, DescribeEpoch, EndTransactions, Scan, StoreRequest
 from tenure.stores.sender import PendingRequest, Sender
 from tenure.stores.store import Read, Swap
 
@@ -264,6 +264,8 @@ class StoreLoop(CallLoop):
             return None
         if isinstance(request, DescribeEpoch):
             return self.store.describe_epoch(timeout_s)
+        if isinstance(request, AskOutbox):
+            return request.call(timeout_s)
         return self.store.refresh(timeout_s)
 
     def _explained(self, error: Exception) -> CoordinationError:

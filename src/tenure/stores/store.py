@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, NamedTuple
 
+from tenure.core.backend import Outbox
 from tenure.core.errors import UsageError
 from tenure.core.promises import Promises
 
@@ -190,6 +191,10 @@ class Store(ABC):
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
         """Return what is known about the current epoch, or None if nothing is. tenure calls this when it sees a new epoch."""
+        return None
+
+    def outbox(self) -> Outbox | None:
+        """Return the table through which the user's own transactions submit runs, without any I/O. Only PostgreSQL has one."""
         return None
 
     def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:

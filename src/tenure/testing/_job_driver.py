@@ -19,6 +19,8 @@ from tenure.jobs.decorators import AsyncJob, Job, definition_of
 from tenure.jobs.definition import Definition, seconds
 from tenure.jobs.errors import NotDone
 from tenure.jobs.status import RunState
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.transactions.outbox import submit_deferred_in_test
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing._fake_coordinator import FakeCoordinator
@@ -110,6 +112,7 @@ class JobDriver:
         with contextlib.ExitStack() as stack:
             fakes = [own for own in owners if isinstance(own, FakeCoordinator)]
             self.coordinator = fakes[0] if fakes else stack.enter_context(FakeCoordinator())
+            JobStorage(self.coordinator).shared.driven = True
             for own in set(owners) - {self.coordinator, *in_use}:
                 stack.enter_context(own._backends.redirected_to(self.coordinator._backends))
             if any(isinstance(job, AsyncJob) for job in given):
@@ -164,6 +167,8 @@ class JobDriver:
             except _Crashed:
                 # Its leases are being released.
                 clock.advance(0)
+                continue
+            if submit_deferred_in_test():
                 continue
             if (left := end - clock.now()) < 0.0005:
                 return

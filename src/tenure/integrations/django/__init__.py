@@ -28,6 +28,7 @@ from tenure.integrations._environment import Settings, check
 from tenure.integrations._threaded import ThreadedApplication
 from tenure.integrations._workers import caller
 from tenure.jobs.decorators import is_async
+from tenure.jobs.definition import Definition
 
 with extra("django"):
     from asgiref.sync import ThreadSensitiveContext, sync_to_async
@@ -67,6 +68,9 @@ class _Project(ThreadedApplication):
     def _timezone(self) -> str:
         return settings.TIME_ZONE or "UTC"
 
+    def _adapt(self, job: Definition) -> None:
+        job.follows_django, job.is_thread_bound = True, _in_atomic_block
+
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
         # ``job.run`` works in its caller's thread, which may be reading from a cursor.
@@ -96,12 +100,16 @@ class _Project(ThreadedApplication):
                 await sync_to_async(_close_connections)()
 
 
+def _in_atomic_block() -> bool:
+    return any(connection.in_atomic_block for connection in connections.all(initialized_only=True))
+
+
 def _close_connections() -> None:
     """Close this thread's connections, unless the caller has a transaction open, as a test does.
 
     ``CONN_MAX_AGE`` is ignored, because this thread may be idle for a day and nothing would close its connection meanwhile.
     """
-    if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+    if not _in_atomic_block():
         connections.close_all()
 
 

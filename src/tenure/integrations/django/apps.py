@@ -7,15 +7,20 @@ from typing import Any, Final
 from django.apps import AppConfig
 from django.core import checks
 from django.core.signals import setting_changed
+from django.db import DatabaseError, connection
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
 
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime.steps import without_loop
 from tenure.integrations._environment import check, connect_as_configured, target_of
 from tenure.integrations.django import _project
-from tenure.integrations.django._settings import in_tests, project_settings
+from tenure.integrations.django._settings import in_tests, project_settings, url_of
 from tenure.jobs.decorators import definition_of
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.transactions.databases import database_of
+from tenure.jobs.transactions.outbox import reaches_store
 
 STORE_TIMEOUT_S: Final = 5.0
 
@@ -28,6 +33,7 @@ class TenureConfig(AppConfig):
         checks.register(check_setting, "tenure")
         checks.register(check_deployment, "tenure", deploy=True)
         checks.register(check_lost_writes, "tenure", deploy=True)
+        checks.register(check_submit, "tenure", deploy=True)
         setting_changed.connect(_follow_setting)
         connection_created.connect(_leave_test_database)
         autodiscover_modules("jobs")
@@ -87,6 +93,34 @@ def check_lost_writes(**_: Any) -> list[Any]:
         "If every step has key_ttl, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]
+
+
+def check_submit(**_: Any) -> list[Any]:
+    """A job with a schedule rarely has submitted runs, so only the others count."""
+    names = ", ".join(job.name for job in map(definition_of, _project._jobs) if job.plan is None)
+    try:
+        if not names or check_deployment() or not target_of(project_settings()) or _store_is_default_database():
+            return []
+    except (CoordinationError, DatabaseError):
+        # The other checks report a bad setting, and a store that is not reachable.
+        return []
+    text = (
+        "tenure's store is not the project's PostgreSQL database, so submit() inside atomic() waits for the commit. "
+        f"A process that is killed right after the commit can lose a run of these jobs: {names}."
+    )
+    hint = 'On PostgreSQL, set TENURE = {"CONNECT": "database"}. To accept the risk, add this id to SILENCED_SYSTEM_CHECKS.'
+    return [checks.Warning(text, hint, id="tenure.W004")]
+
+
+def _store_is_default_database() -> bool:
+    target = str(target_of(project_settings()))
+    if connection.vendor != "postgresql" or not target.startswith("postgres"):
+        return False
+    if target == url_of(connection) or target.startswith((f"{url_of(connection)}?", f"{url_of(connection)}&")):
+        return True
+    with connect_as_configured(project_settings()) as coordinator:
+        storage = JobStorage(coordinator, STORE_TIMEOUT_S)
+        return without_loop(reaches_store(storage, database_of(connection, blocks=True)))
 
 
 def _follow_setting(setting: str, **_: Any) -> None:

@@ -15,6 +15,7 @@ from tenure.jobs.attempt.handles import AsyncRun, Run, handle_of
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.steps import Steps, apply_resolutions, unreached
 from tenure.jobs.times import at
+from tenure.jobs.transactions import uncommitted
 from tenure.jobs.values import Item
 
 
@@ -81,6 +82,7 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
     """Call a job's function for a plain run or for the current item."""
     steps, item = Steps(invocation), invocation.run.current.item
     handle = handle_of(steps)
+    uncommitted.watch()
     invocation.check()
     try:
         value = await invocation.job.call(invocation.job.function, handle, *(handle.args if item is None else [item]))

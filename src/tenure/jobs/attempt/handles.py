@@ -76,6 +76,7 @@ class Run(_RunBase[Lease]):
         lookup: Callable[[str], T | None] | None = None,
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
+        connection: object = None,
         **removed: NoReturn,
     ) -> T:
         """Call ``do(key)`` unless this step is already done, and return its result as it was stored.
@@ -97,9 +98,12 @@ class Run(_RunBase[Lease]):
                 duplicate.
             retry_on: the exceptions of ``do`` that prove that nothing happened, such as ``(ConnectionRefusedError,)``. They count as
                 ``NotDone``. Check that your client does not retry by itself, because an earlier request may then have arrived.
+            connection: for a ``do`` that only writes to this database. tenure runs it in a transaction that also records the step, so it
+                happens once and is never in doubt. The connection must not be in a transaction, and ``do`` must not commit or roll back.
+                Without this argument, ``do`` must commit its own writes, and no transaction may surround the step.
         """
         result: T = without_loop(
-            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, removed))
+            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
         )
         return result
 
@@ -116,11 +120,12 @@ class AsyncRun(_RunBase[AsyncLease]):
         lookup: Callable[[str], Awaitable[T | None]] | None = None,
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
+        connection: object = None,
         **removed: NoReturn,
     ) -> Coroutine[Any, Any, T]:
         """See ``Run.step``. Await it, or the run fails. Only a timeout or ``cancel`` cancels ``do``, and a lost lease does not."""
         self._steps.unawaited.append(name)
-        return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, removed))
+        return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
 
 
 def handle_of(steps: Steps) -> Run | AsyncRun:

@@ -26,6 +26,9 @@ from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
+from tenure.jobs.transactions.databases import Database, database_of
+from tenure.jobs.transactions.step_table import StepTransaction
+from tenure.jobs.transactions.uncommitted import uncommitted
 from tenure.jobs.values import item_key, pack, unpack
 from tenure.observe.jobs import log_fields
 
@@ -89,6 +92,7 @@ class StepRequest(NamedTuple):
     lookup: Any
     repeat_after: Any
     retry_on: Any
+    connection: Any
     unknown: dict[str, Any]
 
 
@@ -101,6 +105,7 @@ class _Terms(NamedTuple):
     lookup: Callable[[str], Any] | None
     repeat_after: float | None
     retry_on: tuple[type[Exception], ...]
+    database: Database | None
 
 
 class Steps:
@@ -151,7 +156,7 @@ class Steps:
             self.busy = False
 
     def _checked(self, request: StepRequest) -> _Terms:
-        name, do, key_ttl, lookup, repeat_after, retry_on, unknown = request
+        name, do, key_ttl, lookup, repeat_after, retry_on, connection, unknown = request
         job, rejection = self.invocation.job, self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise rejection(f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters")
@@ -170,11 +175,16 @@ class Steps:
         try:
             ttl = FOR_EVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
             patience = None if repeat_after is None else seconds(repeat_after, "repeat_after")
+            database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
         except UsageError as error:
             raise rejection(f"step {name!r}: {error}") from None
-        if not ttl and not job.accept_lost_writes:
+        if database is not None and (ttl or lookup is not None):
+            raise rejection(f"step {name!r} has connection=, so it is never in doubt: remove key_ttl and lookup")
+        if database is not None and not database.awaits and not job.storage.blocks:
+            raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
+        if not ttl and database is None and not job.accept_lost_writes:
             self._require_durability(name)
-        return _Terms(name, do, ttl, lookup, patience, kinds)
+        return _Terms(name, do, ttl, lookup, patience, kinds, database)
 
     def _require_durability(self, name: str) -> None:
         invocation, storage = self.invocation, self.invocation.storage
@@ -193,12 +203,31 @@ class Steps:
 
     async def _finish(self, terms: _Terms) -> Step:
         step = self._admit(terms.name)
-        self._suspect(step, terms.key_ttl)
+        if terms.database is None:
+            self._suspect(step, terms.key_ttl)
         if step.intents:
             await self._settle(step, terms)
         if not step.done:
-            await self._perform(step, terms)
+            await self._refuse_open_transaction(terms)
+            if terms.database is None:
+                await self._perform(step, terms)
+            else:
+                await self._transact(step, terms, terms.database)
         return step
+
+    async def _refuse_open_transaction(self, terms: _Terms) -> None:
+        """A later rollback would undo the step's writes, but not the record that it is done."""
+        invocation, name = self.invocation, terms.name
+        if terms.database is not None and await terms.database.in_transaction():
+            raise invocation.rejection(
+                f"step {name!r} begins its own transaction, but its connection= is already in one: commit or roll back "
+                "before the step. With psycopg and SQLAlchemy, a query alone begins a transaction"
+            )
+        if found := await uncommitted(blocks=invocation.storage.blocks):
+            raise invocation.rejection(
+                f"step {name!r} was not called, because {found}, and a rollback would not undo the step. Use no "
+                "transaction around a step: move the writes into a step of their own, and pass connection= to it"
+            )
 
     def _admit(self, name: str) -> Step:
         """Return the entry for a step that may have to call. Raises EndAttempt if it must not."""
@@ -302,10 +331,45 @@ class Steps:
             if invocation.given_up:
                 await call.report(None)
             raise
+        if found := await uncommitted(blocks=storage.blocks):
+            await call.record(None)
+            raise invocation.rejection(
+                f"step {terms.name!r} is not recorded as done, because {found} after it, and a rollback would lose "
+                "its writes. Pass connection= to the step, or commit inside it"
+            )
         invocation.job.probe("after", terms.name)
         step.finish(resolution := self._done(terms.name, value))
         states.step_done(invocation.run)
         await call.record(resolution)
+
+    async def _transact(self, step: Step, terms: _Terms, database: Database) -> None:
+        """The step's row in the user's database says whether it has happened, so it needs no intent, and is never in doubt."""
+        invocation, job = self.invocation, self.invocation.job
+        invocation.expire_if_overdue()
+        invocation.check()
+        await invocation.claim.is_paused()
+        step.key_ttl, step.noticed, step.version = 0.0, None, job.version
+        states.call_begins(invocation.run)
+        # A loop must list the item first, because ``each`` may no longer return it after the commit.
+        await invocation.save()
+        job.probe("before", terms.name)
+        invocation.expire_if_overdue()
+        invocation.check()
+
+        async def do() -> Resolution:
+            return self._done(terms.name, await job.call(terms.do, step.key))
+
+        transaction = StepTransaction(invocation, database, terms.name, step.key)
+        try:
+            resolution = await transaction.perform(do)
+        except Exception as error:
+            invocation.refusal = error
+            raise
+        job.probe("after", terms.name)
+        step.finish(resolution)
+        states.step_done(invocation.run)
+        await invocation.save()
+        await transaction.tidy()
 
     def _done(self, name: str, value: object) -> Resolution:
         job, now = self.invocation.job, self.invocation.storage.now()

@@ -171,6 +171,10 @@ class Access:
         call = make(backend, timeout_s)
         return backend.run(call) if self.blocks else await backend.run_async(call)
 
+    async def ask_outbox(self, call: Callable[[float], T]) -> T:
+        """See ``Backend.ask_outbox``."""
+        return await self._call(lambda backend, timeout_s: backend.ask_outbox(call, timeout_s))
+
     async def _pages(self, make: Callable[[Backend, Any, float], Call[Page[T]]]) -> AsyncIterator[tuple[list[T], bool]]:
         """Yields each page, and whether it is the last."""
         cursor = None

@@ -70,6 +70,7 @@ class Shared:
         unrecorded: by job, the finished runs that are not in its history yet.
         orphans_seen: when this process first saw each old entry whose run has not been written.
         listeners: they get this process's messages on a backend that can neither carry nor watch them.
+        driven: a ``JobDriver`` executes the runs, so there is no outbox.
     """
 
     controls: dict[str, Control] = field(default_factory=dict)
@@ -88,6 +89,8 @@ class Shared:
     )
     orphans_seen: dict[str, float] = field(default_factory=dict)
     listeners: list[Callable[[str], object]] = field(default_factory=list)
+    outbox_identity: str = ""
+    driven: bool = False
 
 
 _shared: Final[WeakKeyDictionary[Backend, Shared]] = WeakKeyDictionary()

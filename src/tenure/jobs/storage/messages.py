@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, get_args
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage.keys import EntryKey, is_queued, slot
 
-Kind = Literal["ready", "cancel", "control", "workers", "died"]
+Kind = Literal["ready", "cancel", "control", "workers", "died", "outbox"]
 
 
 class Ready(NamedTuple):
@@ -39,7 +39,7 @@ class Message(NamedTuple):
     """A notification to all workers. Losing one only costs time.
 
     ``"ready"`` has a ``run``. ``"cancel"`` names a run's slot, and ``"died"`` a worker's lease. ``"control"`` and ``"workers"`` say
-    that those records have changed.
+    that those records have changed, and ``"outbox"`` that a transaction has submitted a run of the job.
     """
 
     kind: Kind

@@ -27,6 +27,7 @@ from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.records import Entry, Owner, WorkerRecord
 from tenure.jobs.storage import NOTIFY, JobStorage, Message
 from tenure.jobs.ticker import register
+from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.roster import Roster
 from tenure.jobs.worker.served import Served, complain
 
@@ -48,6 +49,8 @@ JOBS_PER_POLL: Final = 4
 JOBS_PER_DEAF_POLL: Final = 20
 # A burst of notifications through ``records.watch`` may have overwritten one of them.
 BURST_S: Final = 0.25
+# Each worker further back in line reads the outbox this much later after a notification. The others leave it to their next poll.
+OUTBOX_STAGGER_S: Final = (0.0, 0.5, 1.0)
 SKEW_WARNED_S: Final = 30.0
 
 _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
@@ -111,7 +114,9 @@ class JobDispatcher:
         self._abandoned: list[Claim] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._background: dict[str, tuple[object, asyncio.Task[Any]]] = {}
-        self._due = dict.fromkeys(("roster", "queue", "promote"), 0.0) | dict.fromkeys(("mark", "history"), math.inf)
+        self._due = dict.fromkeys(("roster", "queue", "promote"), 0.0)
+        self._due |= dict.fromkeys(("mark", "history", "outbox"), math.inf)
+        self._mover = OutboxMover(self.storage)
         self._alarm = asyncio.Event()
         self._wake_at = math.inf
         self._timer: Timer | None = None
@@ -244,6 +249,9 @@ class JobDispatcher:
             for claim in self._claims:
                 if (claim.run.job, claim.slot) == (message.job, message.name) and claim.token:
                     self._spawn_guarded(functools.partial(claim.is_current, self.storage))
+        elif message.kind == "outbox" and any(served.job.name == message.job for served in self._served):
+            if (rank := self.roster.rank(message.job, 1, message.job)) < len(OUTBOX_STAGGER_S):
+                self._soon("outbox", OUTBOX_STAGGER_S[rank])
         elif message.kind == "died":
             self.roster.died(message.name)
         elif message.kind == "workers":
@@ -352,6 +360,7 @@ class JobDispatcher:
             served.follow(self.storage.control(served.job.name))
         await self._clear_abandoned()
         await self._chore("queue", poll_s, self._poll)
+        await self._chore("outbox", math.inf, self._start_moving)
         await self._chore("mark", math.inf, self._mark_claims)
         await self._chore("history", math.inf, self._record_history)
         await self._chore("promote", PROMOTE_S, self._start_promoting)
@@ -464,6 +473,7 @@ class JobDispatcher:
     async def _poll(self) -> None:
         """The first page of the whole queue usually is all of it."""
         storage = self.storage
+        await self._start_moving()
         began, wanting = storage.now(), [served for served in self._served if served.wants_runs]
         by_job: defaultdict[str, list[Entry]] = defaultdict(list)
         # The names of the jobs whose entries are all on the page sort before this one.
@@ -534,6 +544,11 @@ class JobDispatcher:
     async def _record_history(self) -> None:
         for name in sorted({served.job.name for served in self._served}):
             await self._guarded(self.storage.record_history(name), name)
+
+    async def _start_moving(self) -> None:
+        if self.backend.outbox is not None:
+            self._mover.wanted = True
+            self._keep_running("outbox", True, self._mover.drain)
 
     async def _start_promoting(self) -> None:
         self._keep_running("promote", True, lambda: sweep.promote(self.storage))

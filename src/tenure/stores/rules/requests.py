@@ -28,6 +28,12 @@ class Refresh:
     """See ``Store.refresh``."""
 
 
+class AskOutbox(NamedTuple):
+    """``call`` is a method of ``Store.outbox``, which still lacks its timeout."""
+
+    call: Callable[[float], Any]
+
+
 class Together(NamedTuple):
     """Send several requests concurrently, and get the list of their answers."""
 
@@ -72,6 +78,6 @@ class Sleep(NamedTuple):
     keeps_turn: bool = False
 
 
-StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh
+StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh | AskOutbox
 Request = StoreRequest | Together | Turn | Admit | Sleep
 Rule = Generator[Request, Any, T]

@@ -20,6 +20,7 @@ from tenure.stores.connections import Connections, share
 from tenure.stores.providers.postgresql import epoch, schema, settings
 from tenure.stores.providers.postgresql.batch import Batch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
+from tenure.stores.providers.postgresql.outbox import PostgresOutbox
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
@@ -47,6 +48,7 @@ _TERMINATE: Final = f"""SELECT pg_terminate_backend(pid) FROM pg_locks
 _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)),
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = '{schema.BATCH_PROCEDURE}')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written')
+        AND EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'tenure_outbox')
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relname = 'tenure_documents' AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
     ORDER BY array_position(current_schemas(true), nspname), nspname"""
@@ -163,6 +165,9 @@ class PostgresStore(Store):
             timeline.decode(),
             examined_to and examined_to.decode(),
         )
+
+    def outbox(self) -> PostgresOutbox:
+        return PostgresOutbox(self.namespace, self._run)
 
     def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:
         try:

@@ -1,0 +1,240 @@
+"""The table ``tenure_steps`` in the user's database. A step's row commits together with its writes, so it says whether they happened.
+
+A row belongs to one instance of a run. It is deleted only when a check has found that the run has ended, and another check has
+confirmed that after the job's retention.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from typing import Any, Final
+
+from tenure.jobs import sweep
+from tenure.jobs.attempt.invocation import Invocation
+from tenure.jobs.errors import NonRetryableError
+from tenure.jobs.records import Resolution, describe
+from tenure.jobs.storage import slot
+from tenure.jobs.transactions.databases import Database, DjangoDatabase, error_codes, is_in_test_case
+from tenure.jobs.transactions.uncommitted import uncommitted
+
+log = logging.getLogger(__name__)
+
+CREATE: Final = """CREATE TABLE IF NOT EXISTS tenure_steps (
+    namespace VARCHAR(40) NOT NULL,
+    step_key VARCHAR(36) NOT NULL,
+    job VARCHAR(100) NOT NULL,
+    run VARCHAR(64) NOT NULL,
+    instance VARCHAR(32) NOT NULL,
+    result TEXT NOT NULL,
+    written DOUBLE PRECISION NOT NULL,
+    check_at DOUBLE PRECISION NOT NULL,
+    ended INTEGER NOT NULL,
+    PRIMARY KEY (namespace, step_key),
+    UNIQUE (namespace, job, check_at, step_key)
+)"""
+# Supabase grants every new table to these roles, and so to its public API.
+_REVOKE: Final = (
+    "DO $$ BEGIN REVOKE ALL ON tenure_steps FROM anon, authenticated; EXCEPTION WHEN undefined_object THEN END $$"
+)
+_INSERT: Final = """INTO tenure_steps (job, run, instance, result, written, check_at, ended, namespace, step_key)
+    VALUES (?, ?, ?, ?, ?, ?, 0, ?, ?)"""
+_ROW: Final = "WHERE namespace = ? AND step_key = ?"
+_REPLACE: Final = (
+    f"UPDATE tenure_steps SET job = ?, run = ?, instance = ?, result = ?, written = ?, check_at = ?, ended = 0 {_ROW}"
+)
+_TERMINATE: Final = """SELECT pg_terminate_backend(pid) FROM pg_locks
+    WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {lock}
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+_LIMIT_IDLE: Final = """CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND '{ms}ms'
+    THEN set_config('idle_in_transaction_session_timeout', '{ms}', true) END"""
+
+# The result of a row whose transaction is still open begins with this. It is not JSON.
+_PENDING: Final = "pending "
+# PostgreSQL ends a step's transaction that is idle for this long, or for the job's lease time or timeout if that is longer.
+IDLE_S: Final = 60.0
+IDLE_MAX_MS: Final = 2**31 - 1
+TIDY_ROWS: Final = 20
+
+_NO_TABLE: Final = frozenset(("42P01", 1146))
+_NO_SAVEPOINT: Final = frozenset(("3B001", "25P01", 1305))
+# What SQLite says afterwards, and how psycopg and Django refuse a commit or a rollback.
+_ENDED_BY_USER: Final = ("no such savepoint", "forbidden within a Transaction", "forbidden when an 'atomic' block")
+
+
+class _NoTable(Exception):
+    pass
+
+
+class StepTransaction:
+    """One attempt at a step with ``connection=``."""
+
+    def __init__(self, invocation: Invocation, database: Database, name: str, key: str) -> None:
+        self._invocation, self._database, self._name = invocation, database, name
+        self._job, self._run, self._storage = invocation.job, invocation.run, invocation.storage
+        self._namespace = self._storage.backend.promises.namespace
+        self._row = (self._namespace, key)
+
+    async def perform(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
+        """Call ``do`` and commit, unless the row shows that this has happened. After an exception, the row says whether it has."""
+        with contextlib.suppress(_NoTable):
+            return await self._transact(do)
+        refusal = await self._create_table()
+        try:
+            return await self._transact(do)
+        except _NoTable as error:
+            raise refusal or error.__cause__ or error from None
+
+    async def _create_table(self) -> Exception | None:
+        """Returns the error, which does not matter if another worker has created the table meanwhile."""
+        database = self._database
+        if (
+            database.dialect == "mysql"
+            and isinstance(database, DjangoDatabase)
+            and await database.call(is_in_test_case)
+        ):
+            return NonRetryableError(
+                "MySQL cannot create the table tenure_steps inside a TestCase: add a migration for it"
+            )
+        try:
+            async with database.transaction():
+                await database.execute(CREATE)
+                if database.dialect == "postgresql":
+                    await database.execute(_REVOKE)
+        except Exception as error:
+            return error
+        return None
+
+    async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
+        database, invocation = self._database, self._invocation
+        async with database.transaction():
+            if database.dialect == "postgresql":
+                await self._displace_predecessor()
+            if (stored := await self._lock_row()) is not None:
+                found = json.loads(stored)
+                return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
+            # The wait for the row may have been long.
+            invocation.check()
+            done = await self._call(do)
+            stored = json.dumps({} if done.result_missing else {"result": done.result}, separators=(",", ":"))
+            await database.execute(f"UPDATE tenure_steps SET result = ? {_ROW}", stored, *self._row)
+            invocation.expire_if_overdue()
+            invocation.check()
+        return done
+
+    def _limit_idle(self) -> str:
+        """SQL that frees the user's rows from a frozen worker even if no successor comes, or may not terminate it."""
+        idle_s = max(IDLE_S, self._job.lease_time, self._job.timeout or 0.0)
+        return _LIMIT_IDLE.format(ms=min(round(idle_s * 1000), IDLE_MAX_MS))
+
+    async def _displace_predecessor(self) -> None:
+        """Terminate the transaction of an earlier attempt whose worker is frozen, or whose thread was abandoned."""
+        database, lock = self._database, int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
+        ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_idle()}")
+        if not free:
+            self._invocation.check()
+            await database.execute(_TERMINATE.format(lock=lock))
+            await database.execute(f"SELECT pg_advisory_xact_lock({lock})")
+
+    async def _lock_row(self) -> str | None:
+        """Returns the stored result, or None if the step has not happened."""
+        database, run, now = self._database, self._run, self._storage.earliest()
+        pending = _PENDING + self._storage.new_id()
+        mysql, for_update = database.dialect == "mysql", "" if database.dialect == "sqlite" else " FOR UPDATE"
+
+        def values(result: str) -> tuple[Any, ...]:
+            return run.job, slot(run.parent or run.id), run.instance, result, now, now + self._job.retention, *self._row
+
+        rows: list[Any] = []
+        while not rows:
+            try:
+                insert = f"INSERT IGNORE {_INSERT}" if mysql else f"INSERT {_INSERT} ON CONFLICT DO NOTHING"
+                await database.execute(insert, *values(pending))
+            except Exception as error:
+                if error_codes(error) & _NO_TABLE or "no such table: tenure_steps" in str(error):
+                    raise _NoTable from error
+                raise
+            select = f"SELECT instance, result, written FROM tenure_steps {_ROW}{for_update}"
+            rows = await database.execute(select, *self._row)
+        instance, result, written = rows[0]
+        if instance != run.instance:
+            result = result if await self._is_same_run(written) else pending
+            await database.execute(_REPLACE, *values(result))
+        if result == pending:
+            return None
+        if result.startswith(_PENDING):
+            raise self._ended_by_user()
+        return str(result)
+
+    async def _is_same_run(self, written: float) -> bool:
+        """Whether another instance's row stems from a record of this run that the store has lost, and not from an earlier use of the id."""
+        storage, run = self._storage, self._run
+        reusable = run.due_ms is None and (run.began or storage.now()) - written >= self._job.retention
+        return not reusable and (storage.may_lose_writes() or bool(await storage.losses()))
+
+    async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
+        """A savepoint does not outlive its transaction, so it shows whether ``do`` has ended that."""
+        database = self._database
+        await database.execute("SAVEPOINT tenure_step")
+        try:
+            done = await do()
+            await database.flush()
+            await database.execute("RELEASE SAVEPOINT tenure_step")
+        except Exception as error:
+            if error_codes(error) & _NO_SAVEPOINT or any(each in describe(error) for each in _ENDED_BY_USER):
+                raise self._ended_by_user() from error
+            raise
+        if found := await uncommitted(blocks=self._storage.blocks, besides=database.participant):
+            raise NonRetryableError(
+                f"step {self._name!r} was rolled back, because {found} on another connection: write only through the one "
+                "that you pass as connection="
+            )
+        return done
+
+    def _ended_by_user(self) -> NonRetryableError:
+        return NonRetryableError(
+            f"step {self._name!r} has connection=, so it must not commit or roll back by itself. Remove that, and check its "
+            f"writes. Before you retry, delete the row of tenure_steps whose step_key is '{self._row[1]}', if there is one"
+        )
+
+    # Deleting old rows.
+
+    async def tidy(self) -> None:
+        """Check a few of the job's old rows now and then. tenure has no connection of its own to this database."""
+        job, now = self._job, self._storage.monotonic()
+        if now < job.tidy_at.get(self._name, now):
+            return
+        job.tidy_at[self._name] = now + sweep.interval(job)
+        try:
+            if await self._check_rows() == TIDY_ROWS:
+                job.tidy_at[self._name] = now
+        except Exception as error:
+            log.warning("job.steps_not_deleted name=%s step=%s error=%s", job.name, self._name, describe(error))
+
+    async def _check_rows(self) -> int:
+        database, storage, now = self._database, self._storage, self._storage.earliest()
+        due, values = "WHERE namespace = ? AND job = ? AND check_at <= ?", (self._namespace, self._job.name, now)
+        select = f"SELECT step_key, run, instance, ended FROM tenure_steps {due} ORDER BY check_at LIMIT {TIDY_ROWS}"
+        async with database.transaction():
+            rows = await database.execute(select, *values)
+        if not rows:
+            return 0
+        runs = {each: await storage.peek(self._job.name, each) for each in {row[1] for row in rows}}
+        changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
+        for key, run_slot, instance, ended in rows:
+            run = runs[run_slot]
+            # The record of a loop stays until the items that it has split off have ended too.
+            over = run is None or run.instance != instance or (run.finished and not run.items_split)
+            postpone = f"UPDATE tenure_steps SET ended = {int(over)}, check_at = ?", (now + self._job.retention,)
+            changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)
+        async with database.transaction():
+            if database.dialect == "postgresql":
+                await database.execute(f"SELECT set_config('lock_timeout', '1s', true), {self._limit_idle()}")
+            for (sql, own), keys in changes.items():
+                await database.execute(
+                    f"{sql} {due} AND step_key IN ({', '.join('?' * len(keys))})", *own, *values, *keys
+                )
+        return len(rows)

@@ -1,0 +1,116 @@
+"""Finds the user's open transactions, whose rollback would undo the writes of a step that is recorded as done.
+
+Django can be asked directly. SQLAlchemy has no list of its connections, so its events tell which ones a call of the job's function uses.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from contextvars import ContextVar
+from typing import Any, Final
+
+from tenure.jobs.transactions.databases import autocommits, has_own_django_thread, is_open, on_django_thread
+
+_WRITES: Final = re.compile(
+    r"\s*(?:(?:--[^\n]*\n|/\*.*?\*/)\s*)*"
+    r"(?:(?:insert|update|delete|merge|replace|truncate|call)\b|with\b.*?[()]\s*(?:insert|update|delete|merge)\b)",
+    re.IGNORECASE | re.DOTALL,
+).match
+
+
+class _Usage:
+    """What one call of the job's function has done with SQLAlchemy.
+
+    Attributes:
+        began: the connections on which it has begun a transaction.
+        written: by connection, the transaction in which it has written.
+    """
+
+    def __init__(self) -> None:
+        self.began: list[Any] = []
+        self.written: dict[Any, Any] = {}
+        self.sessions: list[Any] = []
+
+
+_usage: Final[ContextVar[_Usage | None]] = ContextVar("tenure_sqlalchemy_usage", default=None)
+_listening: Final[set[str]] = set()
+_listening_lock: Final = threading.Lock()
+
+
+def watch() -> None:
+    """Call this in the context of a call of the job's function, before it begins."""
+    _usage.set(_Usage())
+    _listen()
+
+
+async def uncommitted(*, blocks: bool, besides: object = None) -> str | None:
+    """Describe a transaction that is open in Django, or has writes in SQLAlchemy. ``besides`` is a ``Database.participant``."""
+    # The function may have imported SQLAlchemy just now.
+    _listen()
+    if (usage := _usage.get()) is not None:
+        written = any(each.is_active for connection, each in list(usage.written.items()) if connection is not besides)
+        if written or any(map(_has_changes, usage.sessions)):
+            return "SQLAlchemy has uncommitted writes"
+    if "django.db" in sys.modules and (blocks or has_own_django_thread()):
+        for connection in await on_django_thread(open_django_connections, awaits=not blocks):
+            if connection.alias != besides:
+                return f"Django's database {connection.alias!r} is in a transaction"
+    return None
+
+
+def django_connections() -> list[Any]:
+    """The connections that this thread has used, in the order of the settings. Empty outside a Django project."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return list(connections.all(initialized_only=True))
+
+
+def open_django_connections() -> list[Any]:
+    """The default database comes first."""
+    return sorted(filter(is_open, django_connections()), key=lambda each: each.alias != "default")
+
+
+def _has_changes(session: Any) -> bool:
+    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+
+
+def _listen() -> None:
+    for module, name, listeners in (
+        ("sqlalchemy", "Engine", {"begin": _began, "after_cursor_execute": _executed}),
+        (
+            "sqlalchemy.orm",
+            "Session",
+            {"after_transaction_create": _used, "after_attach": _used, "after_commit": _committed},
+        ),
+    ):
+        if module not in _listening and (target := getattr(sys.modules.get(module), name, None)) is not None:
+            with _listening_lock:
+                if module not in _listening:
+                    for event, listener in listeners.items():
+                        sys.modules["sqlalchemy.event"].listen(target, event, listener)
+                    _listening.add(module)
+
+
+def _began(connection: Any) -> None:
+    if (usage := _usage.get()) is not None:
+        usage.began = [*(each for each in usage.began if each.in_transaction()), connection]
+
+
+def _executed(connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, executemany: bool) -> None:
+    if (usage := _usage.get()) is not None and _WRITES(statement) and not autocommits(connection):
+        written = {**usage.written, connection: connection.get_transaction()}
+        usage.written = {key: each for key, each in written.items() if each is not None and each.is_active}
+
+
+def _used(session: Any, _: Any) -> None:
+    if (usage := _usage.get()) is not None and session not in usage.sessions:
+        usage.sessions = [*(each for each in usage.sessions if each.in_transaction()), session]
+
+
+def _committed(session: Any) -> None:
+    """A test binds its session to a transaction that it rolls back at the end. There, the session's commit stands for a real one."""
+    if (usage := _usage.get()) is not None and session.bind not in usage.began and not session.in_nested_transaction():
+        usage.written.pop(session.bind, None)

@@ -1,0 +1,51 @@
+"""The SQL for the table ``tenure_outbox``, into which the user's transactions insert their submissions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from tenure.core.backend import OutboxRow
+from tenure.stores.providers.postgresql.connection import Rows
+from tenure.stores.providers.postgresql.schema import DATABASE_OID
+from tenure.stores.rules.names import RECORDS
+
+# A physical copy has the same object ids as its original, but its server was started at another time.
+_IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
+    {DATABASE_OID}, to_regclass('tenure_outbox')::oid)"""
+_INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value) VALUES (?, ?, ?))
+    SELECT pg_notify(?, ?)"""
+_ROWS: Final = """SELECT id, job, extract(epoch FROM written), value FROM tenure_outbox
+    WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"""
+_DELETE: Final = "DELETE FROM tenure_outbox WHERE namespace = $1 AND id = ANY (string_to_array($2, ',')::bigint[])"
+_BACKLOG: Final = (
+    "SELECT job, count(*), extract(epoch FROM min(written)) FROM tenure_outbox WHERE namespace = $1 GROUP BY job"
+)
+
+
+class PostgresOutbox:
+    """See ``Outbox``. ``run`` executes one statement, with a deadline and values, on one of the store's connections."""
+
+    identity_query = _IDENTITY
+
+    def __init__(self, namespace: str, run: Callable[..., Rows]) -> None:
+        self._namespace, self._run = namespace, run
+
+    def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
+        # Listeners pass a notification on to the job engine if it is about a record.
+        return _INSERT, self._namespace, job, value, f"tenure_{self._namespace}", f"{RECORDS} {message}"
+
+    def identity(self, timeout: float) -> str:
+        return str(self._run(_IDENTITY, time.monotonic() + timeout)[0][0].decode())
+
+    def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
+        rows = self._run(_ROWS, time.monotonic() + timeout, self._namespace, str(after), str(limit))
+        return [OutboxRow(int(id), job.decode(), float(written), value) for id, job, written, value in rows]
+
+    def delete(self, ids: Sequence[int], timeout: float) -> None:
+        self._run(_DELETE, time.monotonic() + timeout, self._namespace, ",".join(map(str, ids)))
+
+    def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
+        rows = self._run(_BACKLOG, time.monotonic() + timeout, self._namespace)
+        return {job.decode(): (int(count), float(oldest)) for job, count, oldest in rows}

@@ -1,0 +1,581 @@
+"""Steps and submissions in the user's transaction, on real databases."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import sweep
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage.access import Access
+from tenure.jobs.transactions import databases, outbox, step_table
+from tenure.jobs.worker import dispatcher
+from tenure.testing import Crash, FakeCoordinator, JobDriver, eventually, every_crash
+from tests.jobs.support_jobs import DAY, QUICK, Killed, crash, kill, pages, stored
+from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
+from tests.support_postgres import running_postgres
+
+PATIENCE_S = 60.0
+QUICK_KINDS = ("psycopg", "sqlite", "session+sqlite", "async-session+asyncpg")
+
+
+def kinds(*names: str) -> pytest.MarkDecorator:
+    marked = [pytest.param(name, marks=[] if name in QUICK_KINDS else [pytest.mark.long]) for name in names]
+    return pytest.mark.parametrize("kind", marked)
+
+
+every_kind = kinds(*POSTGRESQL, *SQLITE)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Callable[[], str]]:
+    """PostgreSQL, which starts when a test first asks for its address."""
+    with contextlib.ExitStack() as stack:
+        started: list[str] = []
+
+        def address() -> str:
+            started[:] = started or [stack.enter_context(running_postgres())]
+            return started[0]
+
+        yield address
+
+
+@pytest.fixture
+def kind() -> str:
+    return "psycopg"
+
+
+@pytest.fixture
+def shop(kind: str, server: Callable[[], str], tmp_path: Path) -> Iterator[Shop]:
+    with contextlib.closing(Shop(kind, server, tmp_path)) as opened:
+        yield opened
+
+
+@pytest.fixture
+def fake() -> Iterator[FakeCoordinator]:
+    with FakeCoordinator() as coordinator:
+        yield coordinator
+
+
+@pytest.fixture
+def store(shop: Shop) -> Iterator[tenure.Coordinator]:
+    """A coordinator on the shop's own database."""
+    with tenure.connect(f"{shop.url}&grace=0", timeout=PATIENCE_S) as coordinator:
+        yield coordinator
+
+
+def crediting(shop: Shop, coordinator: tenure.Coordinator, results: list[Any] | None = None, **options: Any) -> Any:
+    async def function(run: Any, db: Any) -> None:
+        result = await shop.step(run, lambda: shop.credit(db, str(run.item or run.id)), connection=db)
+        (results if results is not None else []).append(result)
+
+    return shop.job(coordinator, function, **QUICK | options)
+
+
+def run_once(job: Any, id: str = "a") -> Any:
+    with JobDriver(job, raise_errors=False) as driver:
+        return driver.run(id)
+
+
+# Steps.
+
+
+@every_kind
+@pytest.mark.shows("K29")
+def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
+    places = []
+    with tenure.local() as coordinator:
+        for each in every_crash():
+            results: list[Any] = []
+            # The rows that an earlier driver has left for the same id must not count.
+            with JobDriver(crediting(shop, coordinator, results), each) as driver:
+                assert driver.run("a").state == "done"
+            places.append(each.happened)
+            assert (shop.credits, set(results)) == (["a"] * len(places), {"a"})
+    assert places == ["before credit", "after credit", "end", None]
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "sqlite"])
+@pytest.mark.parametrize("error", [Killed, ConnectionError])
+def test_step_writes_once_whichever_statement_is_its_last(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    """The last of these places is a commit that loses its answer."""
+    left = [0]
+
+    def interrupt(owner: type, name: str) -> None:
+        real = getattr(owner, name)
+
+        async def interrupted(self: object, *args: object) -> Any:
+            result = await real(self, *args)
+            left[0] -= 1
+            if left[0] == 0:
+                raise error
+            return result
+
+        monkeypatch.setattr(owner, name, interrupted)
+
+    interrupt(databases._DbApi, "execute")
+    interrupt(databases._Psycopg, "_end")
+    job = crediting(shop, fake)
+    for place in itertools.count(1):
+        left[0] = place
+        with contextlib.suppress(Killed):
+            job.run(place)
+        reached, left[0] = left[0] <= 0, 0
+        fake.clock.advance(0)
+        assert job.run(place).state == "done"
+        assert shop.credits.count(str(place)) == 1
+        if not reached:
+            break
+    assert place > 6
+
+
+@every_kind
+def test_error_in_a_step_rolls_back_and_is_retried(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            await shop.credit(db, f"attempt {run.attempt}")
+            if run.attempt == 1:
+                raise RuntimeError("declined")
+            if run.attempt == 2:
+                await shop.execute(db, "SELECT * FROM no_such_table")
+
+        await shop.step(run, do, connection=db)
+
+    assert run_once(shop.job(fake, function, **QUICK)).state == "done"
+    assert shop.credits == ["attempt 3"]
+
+
+@every_kind
+@pytest.mark.parametrize("verb", ["commit", "rollback"])
+def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: FakeCoordinator, verb: str) -> None:
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            await shop.credit(db)
+            await shop.end(db, verb)
+
+        await shop.step(run, do, connection=db)
+
+    job = shop.job(fake, function, **QUICK)
+    for _ in range(2):
+        run = run_once(job)
+        assert (run.state, run.attempts, run.doubt) == ("failed", 1, None)
+        assert "must not commit or roll back" in run.error
+        assert run.error.endswith("if there is one")
+        fake.jobs.retry("job", "a")
+    assert len(shop.credits) <= 1
+
+
+@every_kind
+def test_connection_in_a_transaction_is_refused(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        await shop.begin(db)
+        await shop.step(run, pytest.fail, connection=db)
+
+    run = run_once(shop.job(fake, function))
+    assert run.state == "failed"
+    assert "already in one" in run.error
+
+
+@kinds("sqlite")
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"connection": "postgresql://"}, "does not accept a str"), ({"key_ttl": 60}, "remove key_ttl")],
+)
+def test_bad_arguments_fail_the_run(shop: Shop, fake: FakeCoordinator, options: dict[str, Any], message: str) -> None:
+    job = shop.job(fake, lambda run, db: shop.step(run, pytest.fail, **{"connection": db, **options}))
+    assert message in run_once(job).error
+
+
+@kinds("sqlite")
+def test_result_comes_back_from_the_row_and_is_never_fetched_again(shop: Shop, fake: FakeCoordinator) -> None:
+    values, calls, seen = {"plain": Decimal("1.10"), "object": object()}, [], []
+
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> object:
+            calls.append(run.id)
+            return values[run.id]
+
+        seen.append(repr(await shop.step(run, do, connection=db)))
+
+    for id, state in (("plain", "done"), ("object", "failed")):
+        with JobDriver(shop.job(fake, function), Crash("after"), raise_errors=False) as driver:
+            assert driver.run(id).state == state
+    assert (calls, seen) == (["plain", "object"], ["Decimal('1.10')"])
+
+
+@kinds("sqlite")
+def test_loop_finishes_an_item_that_its_first_step_has_removed_from_the_query(shop: Shop) -> None:
+    async def function(run: Any, db: Any) -> None:
+        await shop.step(run, lambda: shop.credit(db, str(run.item)), connection=db)
+        await shop.step(run, lambda: shop.credit(db, f"{run.item} mailed"), "mail", connection=db)
+
+    def unpaid(run: Any, after: Any) -> list[int]:
+        return pages([item for item in (1, 2) if str(item) not in shop.credits])(run, after)
+
+    with tenure.local() as coordinator:
+        for each in every_crash():
+            shop.query("DELETE FROM credits")
+            with JobDriver(shop.job(coordinator, function, each=unpaid, **QUICK), each) as driver:
+                assert driver.run("a").state == "done"
+            assert shop.credits == ["1", "1 mailed", "2", "2 mailed"], each
+
+
+def test_serialization_failure_is_retried(shop: Shop, fake: FakeCoordinator) -> None:
+    shop.query("INSERT INTO credits VALUES ('')")
+
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            if run.attempt == 1:
+                shop.query("UPDATE credits SET name = name || 'other '")
+            db.execute("UPDATE credits SET name = name || 'step'")
+
+        db.isolation_level = pytest.importorskip("psycopg").IsolationLevel.SERIALIZABLE
+        await shop.step(run, do, connection=db)
+
+    assert run_once(shop.job(fake, function, **QUICK)).state == "done"
+    assert shop.credits == ["other step"]
+    assert "SerializationFailure" in stored(fake).failures[0].error
+
+
+@kinds("psycopg", "psycopg2", "session+psycopg2")
+@pytest.mark.parametrize("frozen", ["in the step", "before the commit", "after the commit"])
+def test_frozen_worker_neither_blocks_its_successor_nor_continues_beside_it(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, frozen: str
+) -> None:
+    continued, places, real = [], [frozen], databases.Database.transaction
+
+    def freeze(place: str) -> None:
+        if place in places:
+            places.clear()
+            fake.lose("job/job/a")
+            successor = threading.Thread(target=job.run, args=("a",))
+            successor.start()
+            successor.join(PATIENCE_S)
+            assert not successor.is_alive()
+
+    @contextlib.asynccontextmanager
+    async def transaction(self: databases.Database) -> Any:
+        async with real(self):
+            yield
+            freeze("before the commit")
+        freeze("after the commit")
+
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            await shop.credit(db)
+            freeze("in the step")
+
+        await shop.step(run, do, connection=db)
+        continued.append(run.attempt)
+
+    shop.query(step_table.CREATE)
+    monkeypatch.setattr(databases.Database, "transaction", transaction)
+    job = shop.job(fake, function, **QUICK)
+    assert job.run("a").state == "done"
+    assert (shop.credits, continued) == (["ada"], [2])
+
+
+def test_step_that_times_out_is_not_in_doubt_and_does_not_block_the_next_attempt(
+    shop: Shop, fake: FakeCoordinator
+) -> None:
+    may_return, returned = threading.Event(), threading.Event()
+
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            await shop.credit(db, f"attempt {run.attempt}")
+            if run.attempt == 1:
+                fake.clock.advance(601)
+                may_return.wait()
+
+        try:
+            await shop.step(run, do, connection=db)
+        finally:
+            if may_return.is_set():
+                returned.set()
+
+    job = shop.job(fake, function, timeout=600, lease_time=3000, **QUICK)
+    try:
+        first = job.run("a")
+        assert (first.state, first.doubt) == ("waiting", None)
+        assert job.run("a").state == "done"
+    finally:
+        may_return.set()
+    assert returned.wait(PATIENCE_S)
+    assert shop.credits == ["attempt 2"]
+
+
+@kinds("sqlite")
+@pytest.mark.parametrize("record", ["survives", "is lost"])
+def test_step_writes_once_after_a_loss_of_writes(shop: Shop, fake: FakeCoordinator, record: str) -> None:
+    job = crediting(shop, fake)
+    definition_of(job).probe = lambda when, step: when == "after" and kill()
+    crash(job)
+    if record == "is lost":
+        without_loop(JobStorage(fake).discard(stored(fake)))
+    fake.clock.advance(1)
+    fake.jobs.declare_restore()
+    assert crediting(shop, fake).run("a").state == "done"
+    assert shop.credits == ["a"]
+
+
+@kinds("sqlite")
+def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) -> None:
+    job = crediting(shop, fake, retention=60)
+    fake.jobs.declare_restore()
+    assert job.run("a").state == "done"
+    fake.clock.advance(61)
+    without_loop(sweep.sweep(definition_of(job), JobStorage(fake)))
+    assert job.run("a").state == "done"
+    assert shop.credits == ["a", "a"]
+
+
+@kinds("psycopg", "sqlite", "async-asyncpg", "session+psycopg2")
+def test_row_is_deleted_only_a_retention_after_its_run_has_ended(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        await shop.step(run, lambda: shop.credit(db), connection=db)
+        if run.id == "open":
+            raise tenure.NonRetryableError
+
+    ids = itertools.count()
+
+    def rows_after(seconds: float) -> set[str]:
+        fake.clock.advance(seconds)
+        run_once(job, f"later-{next(ids)}")
+        return set(shop.query("SELECT run FROM tenure_steps WHERE run IN ('open', 'done')"))
+
+    job = shop.job(fake, function, retention=60)
+    assert [run_once(job, id).state for id in ("open", "done")] == ["failed", "done"]
+    assert [rows_after(59), rows_after(2), rows_after(61), rows_after(61)] == [{"open", "done"}] * 2 + [{"open"}] * 2
+    fake.jobs.cancel("job", "open")
+    assert [rows_after(61), rows_after(58), rows_after(3)] == [{"open"}, {"open"}, set()]
+
+
+# Ordinary steps inside a transaction of SQLAlchemy.
+
+
+@kinds("session+sqlite", "connection+psycopg", "scoped+psycopg", "async-session+asyncpg", "async-connection+psycopg")
+@pytest.mark.shows("K29")
+@pytest.mark.parametrize("writes", ["before", "inside", "and commits", "nothing"])
+def test_ordinary_step_is_refused_while_writes_are_uncommitted(shop: Shop, fake: FakeCoordinator, writes: str) -> None:
+    calls = []
+
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            calls.append(run.id)
+            if writes != "nothing":
+                await shop.credit(db)
+            if writes == "and commits":
+                await shop.end(db, "commit")
+
+        await (shop.credit(db) if writes == "before" else shop.begin(db))
+        await shop.step(run, do)
+        await shop.end(db, "commit")
+
+    run = run_once(shop.job(fake, function))
+    refused = writes in ("before", "inside")
+    assert (run.state, len(calls)) == ("failed" if refused else "done", writes != "before")
+    assert shop.credits == ["ada"] * (writes == "and commits")
+    assert not refused or ("connection=" in run.error and not stored(fake).current.steps["credit"].done)
+
+
+@pytest.fixture
+def orm(tmp_path: Path) -> Iterator[tuple[Any, Any, Any]]:
+    """An engine, the class ``Session``, and a mapped class."""
+    sqlalchemy, module = pytest.importorskip("sqlalchemy"), pytest.importorskip("sqlalchemy.orm")
+    base = module.declarative_base()
+    columns = {"__tablename__": "invoices", "id": sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)}
+    invoice = type("Invoice", (base,), columns)
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/orm.db")
+    base.metadata.create_all(engine)
+    yield engine, module.Session, invoice
+    engine.dispose()
+
+
+@pytest.mark.parametrize("passed", ["nothing", "its session", "another session"])
+def test_pending_object_counts_as_a_write(orm: tuple[Any, Any, Any], fake: FakeCoordinator, passed: str) -> None:
+    engine, new_session, invoice = orm
+
+    def function(run: Any) -> None:
+        with new_session(engine) as session, new_session(engine) as other:
+            connection = {"nothing": None, "its session": session, "another session": other}[passed]
+            run.step("invoice", lambda key: session.add(invoice()), connection=connection)
+
+    run = tenure.job(fake, "job")(function).run("a")
+    with new_session(engine) as session:
+        assert (run.state, session.query(invoice).count()) == (
+            ("done", 1) if passed == "its session" else ("failed", 0)
+        )
+
+
+def test_autocommit_and_the_transaction_of_a_test_are_not_refused(
+    orm: tuple[Any, Any, Any], fake: FakeCoordinator
+) -> None:
+    engine, new_session, invoice = orm
+    automatic = engine.execution_options(isolation_level="AUTOCOMMIT")
+
+    def function(run: Any) -> None:
+        with automatic.connect() as db, new_session(outer) as session:
+            run.step("automatic", lambda key: db.execute(invoice.__table__.insert()).rowcount)
+            run.step("committed", lambda key: [session.add(invoice()), session.commit()])
+            db.rollback()
+            run.step("refused", pytest.fail, connection=db)
+
+    with engine.connect() as outer, outer.begin():
+        run = tenure.job(fake, "job")(function).run("a")
+    assert "AUTOCOMMIT" in (run.error or "")
+
+
+# The outbox.
+
+
+def submit(shop: Shop, job: Any, id: str, verb: str = "commit", **options: Any) -> None:
+    async def place_order() -> None:
+        async with shop.connect() as db:
+            await shop.begin(db)
+            assert await awaited(job.submit(id, "Zoë", connection=db, **options)) is True
+            await shop.end(db, verb)
+
+    shop.do(place_order())
+
+
+def move(store: tenure.Coordinator) -> None:
+    mover = outbox.OutboxMover(JobStorage(store))
+    mover.wanted = True
+    without_loop(mover.drain())
+
+
+@kinds(*POSTGRESQL)
+@pytest.mark.shows("K32")
+def test_run_exists_only_if_its_transaction_commits(shop: Shop, store: tenure.Coordinator) -> None:
+    job = crediting(shop, store)
+    for id, verb in (("kept", "commit"), ("undone", "rollback"), ("kept", "commit")):
+        submit(shop, job, id, verb)
+    move(store)
+    assert [run.id for run in store.jobs.runs("job")] == ["kept"]
+    assert stored(store, "kept").args == ["Zoë"]
+    assert shop.query("SELECT id FROM tenure_outbox") == []
+
+
+@pytest.mark.parametrize("found_by", ["notification", "poll"])
+def test_worker_takes_rows_that_commit_out_of_order(
+    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, found_by: str
+) -> None:
+    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0 if found_by == "notification" else 0.05)
+    monkeypatch.setattr(dispatcher, "OUTBOX_STAGGER_S", (0.0,) if found_by == "notification" else ())
+    psycopg = pytest.importorskip("psycopg")
+    with crediting(shop, store) as job, psycopg.connect(shop.url) as slow, psycopg.connect(shop.url) as quick:
+        # Two transactions with the same ids in opposite order must not deadlock.
+        for db, id in ((slow, "x"), (quick, "y"), (slow, "y"), (quick, "x"), (slow, "slow"), (quick, "quick")):
+            job.submit(id, connection=db)
+        quick.commit()
+        eventually(lambda: len(shop.credits) == 3, PATIENCE_S, "the first commit's runs are done")
+        slow.commit()
+        eventually(lambda: "slow" in shop.credits, PATIENCE_S, "the second commit's run is done")
+    assert shop.credits == ["quick", "slow", "x", "y"]
+
+
+def test_run_is_created_once_wherever_its_mover_crashes(
+    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, left = crediting(shop, store), [0]
+    real = Access._call
+
+    async def interrupted(self: Access, make: Any) -> Any:
+        result = await real(self, make)
+        left[0] -= 1
+        if left[0] == 0:
+            raise Killed
+        return result
+
+    monkeypatch.setattr(Access, "_call", interrupted)
+    for place in itertools.count(1):
+        submit(shop, job, str(place))
+        left[0] = place
+        with contextlib.suppress(Killed):
+            move(store)
+        reached, left[0] = left[0] <= 0, 0
+        # The run may finish before its row is moved again.
+        for _ in range(2):
+            for run in list(store.jobs.runs("job")):
+                job.run(run.id)
+            move(store)
+        assert shop.credits == sorted(map(str, range(1, place + 1)))
+        assert (shop.query("SELECT id FROM tenure_outbox"), list(store.jobs.runs("job"))) == ([], [])
+        if not reached:
+            break
+    assert place > 4
+
+
+def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordinator) -> None:
+    job, at = crediting(shop, store), datetime.now(timezone.utc).replace(microsecond=0) + timedelta(days=3)
+    submit(shop, job, "at", at=at)
+    submit(shop, job, "delay", delay=timedelta(days=3))
+    move(store)
+    runs = {run.id: run for run in store.jobs.runs("job", state="scheduled")}
+    assert runs["at"].due == at
+    assert at - timedelta(seconds=5) <= (runs["delay"].due or at) <= at + timedelta(hours=1)
+
+
+def test_rows_that_nobody_takes_are_a_problem_and_hold_up_no_others(
+    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox, "PAGE", 1)
+    job = crediting(shop, store)
+    submit(shop, job, "of a later release")
+    shop.query("""UPDATE tenure_outbox SET written = now() - interval '1 hour', value = '{"format": 99}'""")
+    (problem,) = store.jobs.problems()
+    assert (problem.id, "tenure_outbox" in problem.message) == ("job:no_worker", True)
+    submit(shop, job, "a")
+    move(store)
+    assert [run.id for run in store.jobs.runs("job")] == ["a"]
+    assert len(shop.query("SELECT id FROM tenure_outbox")) == 1
+
+
+def test_run_is_suspect_if_its_row_is_older_than_a_possible_loss(shop: Shop, store: tenure.Coordinator) -> None:
+    job = crediting(shop, store)
+    submit(shop, job, "before")
+    submit(shop, job, "not due yet", delay=DAY)
+    store.jobs.declare_restore()
+    submit(shop, job, "after")
+    move(store)
+    assert [run.id for run in store.jobs.runs("job") if run.suspect_since] == ["before"]
+    assert job.run("before").state == "done"
+
+
+def test_submit_is_refused_on_another_database_and_leaves_the_transaction_intact(
+    shop: Shop, store: tenure.Coordinator, fake: FakeCoordinator, server: Callable[[], str], tmp_path: Path
+) -> None:
+    shop.query("CREATE DATABASE other")
+    other = Shop("psycopg", lambda: server().replace("/postgres?", "/other?"), tmp_path)
+    psycopg = pytest.importorskip("psycopg")
+    with psycopg.connect(other.url) as db, tenure.connect(other.url, timeout=PATIENCE_S) as neighbour:
+        with pytest.raises(tenure.UsageError, match="the store is local"):
+            crediting(shop, fake).submit("a", connection=db)
+        with pytest.raises(tenure.UsageError, match="another database"):
+            crediting(shop, store).submit("a", connection=db)
+        assert crediting(other, neighbour).submit("a", connection=db)
+        with pytest.raises(tenure.UsageError, match="another database"):
+            crediting(shop, store).submit("a", connection=db)
+    assert len(other.query("SELECT id FROM tenure_outbox")) == 1
+
+
+@kinds("sqlite")
+def test_submit_with_a_connection_reaches_a_job_driver(shop: Shop, fake: FakeCoordinator) -> None:
+    job = crediting(shop, fake)
+    with JobDriver(job) as driver:
+        submit(shop, job, "a")
+        driver.advance(0)
+    assert shop.credits == ["a"]
