@@ -23,6 +23,7 @@ Checks that jobs get through crashes and maintenance without an operator.
 
 {WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run for each order.
 Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts both.
+On PostgreSQL each order is submitted in a transaction, and every fifth is rolled back, so it must not be charged.
 Each round has worker kills, a rolling deployment, an outage of the service, HTTP 429, calls that hang, and the faults of the store:
 
   postgresql  a base backup, a vacuum, a crash with and without surviving workers, a switchover to a synchronous standby
@@ -114,6 +115,7 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
         shop = NightlyShop(
             program="bench.unattended.application",
             connect=servers.url,
+            database=servers.database,
             port=service.server_address[1],
             keys=True,
             lease=options.lease,

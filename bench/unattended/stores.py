@@ -19,9 +19,13 @@ Fault = Callable[[Trial], None]
 
 
 class Servers(Protocol):
-    """``loses_writes``: tenure refuses steps without a key on this store, so the application has none."""
+    """Attributes:
+    database: the URL under which the application can use the store for its own transactions. Empty if it cannot.
+    loses_writes: tenure refuses steps without a key on this store, so the application has none.
+    """
 
     url: str
+    database: str
     loses_writes: bool
 
     def faults(self) -> dict[str, Fault]: ...
@@ -39,7 +43,8 @@ class PostgreSQL:
         (port,) = free_ports(1)
         self._standby = self._add_standby(port)
         hosts = f"127.0.0.1:{self._primary.port},127.0.0.1:{port}"
-        self.url = f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&grace={options.lease}"
+        self.database = f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write"
+        self.url = f"{self.database}&grace={options.lease}"
 
     def faults(self) -> dict[str, Fault]:
         return {
@@ -89,6 +94,7 @@ class PostgreSQL:
 class Raft:
     """Three nodes that wait for the disk."""
 
+    database = ""
     loses_writes = False
 
     def __init__(self, stack: ExitStack, options: argparse.Namespace, directory: Path) -> None:
@@ -123,6 +129,7 @@ class Raft:
 class Redis:
     """A primary, a replica and a Sentinel. Both faults lose writes that were confirmed."""
 
+    database = ""
     loses_writes = True
 
     def __init__(self, stack: ExitStack, options: argparse.Namespace, directory: Path) -> None:

@@ -4,13 +4,42 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from contextlib import closing
+from typing import Any
+
+import psycopg
 
 import tenure
 from bench.billing.service import Payments
 from bench.unattended.application import NightlyShop, declare
+from tenure.jobs import Job
 
 # It waits while this many orders have not been charged, so that a slow machine builds up no endless backlog.
 BACKLOG = 50
+ROLLBACK_EVERY = 5
+
+
+class _Checkout:
+    """Submits an order. If the shop has a database, that happens in a transaction which also saves the order, and may roll back."""
+
+    def __init__(self, job: Job, database: str) -> None:
+        self._job, self._database = job, database
+        self._connection: psycopg.Connection[Any] | None = None
+
+    def submit(self, order: int, roll_back: bool) -> None:
+        if not self._database:
+            self._job.submit(f"order-{order}", order)
+            return
+        if self._connection is None or self._connection.closed:
+            self._connection = psycopg.connect(self._database, autocommit=True)
+            self._connection.execute("CREATE TABLE IF NOT EXISTS orders (id int PRIMARY KEY)")
+        with self._connection.transaction(force_rollback=roll_back):
+            self._connection.execute("INSERT INTO orders VALUES (%s) ON CONFLICT DO NOTHING", (order,))
+            self._job.submit(f"order-{order}", order, connection=self._connection)
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
 
 
 class Submitter:
@@ -33,6 +62,9 @@ class Submitter:
     def idle(self) -> bool:
         return not self._unconfirmed
 
+    def rolls_back(self, order: int) -> bool:
+        return bool(self._shop.database) and order % ROLLBACK_EVERY == 0
+
     def start(self) -> None:
         """Connect anew, so that nothing is remembered about the store, as after a restart of the process."""
         self._stopping.clear()
@@ -49,21 +81,24 @@ class Submitter:
         self._unconfirmed.extend(range(self.newest, 0, -1))
 
     def _submit(self) -> None:
-        with tenure.connect(self._shop.connect, wait=False) as coordinator:
-            _, orders = declare(coordinator, self._shop)
+        with (
+            tenure.connect(self._shop.connect, wait=False) as coordinator,
+            closing(_Checkout(declare(coordinator, self._shop)[1], self._shop.database)) as checkout,
+        ):
             while not self._stopping.wait(1 / self._rate if self.idle else 0):
                 if self.idle:
                     self._take_order()
                 if not self.idle:
                     try:
-                        orders.submit(f"order-{self._unconfirmed[0]}", self._unconfirmed[0])
-                    except (tenure.Unavailable, tenure.Indeterminate):
+                        checkout.submit(self._unconfirmed[0], self.rolls_back(self._unconfirmed[0]))
+                    except (tenure.Unavailable, tenure.Indeterminate, psycopg.OperationalError):
                         self._stopping.wait(0.1)
                     else:
                         self._unconfirmed.popleft()
 
     def _take_order(self) -> None:
-        self._uncharged = {order for order in self._uncharged if order not in self._service.charges}
+        charges = self._service.charges
+        self._uncharged = {order for order in self._uncharged if order not in charges and not self.rolls_back(order)}
         if self.taking_orders and len(self._uncharged) < BACKLOG:
             self._unconfirmed.append(self.newest + 1)
             self._uncharged.add(self.newest + 1)

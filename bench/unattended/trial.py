@@ -58,6 +58,7 @@ class Trial:
     def await_new_order(self) -> None:
         """Wait until an order that does not exist yet has been charged."""
         order = self.submitter.newest + 2
+        order += self.submitter.rolls_back(order)
         self.wait(lambda: order in self.service.charges, "a new order is charged")
 
     def await_night(self) -> None:
@@ -135,8 +136,9 @@ class Trial:
     def _nights(self) -> list[int]:
         return sorted(set(self.service.last_caller) - {ORDERS})
 
-    def _orders(self) -> range:
-        return range(1, self.submitter.newest + 1)
+    def _orders(self, *, rolled_back: bool = False) -> list[int]:
+        submitter = self.submitter
+        return [order for order in range(1, submitter.newest + 1) if submitter.rolls_back(order) == rolled_back]
 
     def _owed(self) -> set[int]:
         """All orders, and all customers for each night since the first."""
@@ -162,6 +164,7 @@ class Trial:
         harm = {
             "charged twice": charged.twice,
             "charges lost": charged.lost,
+            "rolled-back orders charged": sum(order in charges for order in self._orders(rolled_back=True)),
             "receipts sent twice": sent.twice,
             "receipts lost": sent.lost,
             "orders left open": len(runs),
@@ -169,6 +172,7 @@ class Trial:
         }
         figures = {
             "orders": len(self._orders()),
+            "orders rolled back": len(self._orders(rolled_back=True)),
             "nights": len(self._nights()),
             "charged once": charged.once,
             "repeats that a key stopped": self.service.repeats,
