@@ -37,6 +37,7 @@ with extra("django"):
     from django.core.management.base import BaseCommand, CommandError, CommandParser
     from django.db import connections
 
+    from tenure.integrations.django._isolation import leaving_no_transaction, leaving_no_transaction_async
     from tenure.integrations.django._settings import in_tests, project_settings
 
 __all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_jobs"]
@@ -82,7 +83,8 @@ class _Project(ThreadedApplication):
         close()
         _this_thread.in_call = True
         try:
-            yield
+            with leaving_no_transaction():
+                yield
         finally:
             _this_thread.in_call = nested
             close()
@@ -95,7 +97,8 @@ class _Project(ThreadedApplication):
         # As for a request: the queries of one call share a thread, and hold up no other call.
         async with ThreadSensitiveContext():
             try:
-                yield
+                async with leaving_no_transaction_async():
+                    yield
             finally:
                 await sync_to_async(_close_connections)()
 

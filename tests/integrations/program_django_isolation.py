@@ -1,0 +1,101 @@
+"""Runs and items of Django jobs leave no state behind. Django's settings are global, so this is a program of its own."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from typing import Any
+
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.db import connection, transaction
+from django.db.backends.signals import connection_created
+from django.utils import timezone, translation
+
+from tenure.integrations.django import _project, coordinator, job
+from tenure.testing import eventually
+from tests.integrations.support_job_options import PATIENCE_S, Options, wait_until_done
+from tests.jobs.support_jobs import QUICK, pages
+
+CLEAN = ("de", "Europe/Berlin", True, False, 0)
+seen: list[tuple[object, ...]] = []
+errors: list[str] = []
+opened: list[Any] = []
+
+
+def note_connection(connection: Any, **_: object) -> None:
+    opened.append(connection.connection)
+
+
+def is_closed(raw: Any) -> bool:
+    try:
+        return raw.total_changes < 0
+    except connection.Database.ProgrammingError:
+        return True
+
+
+def look_and_soil(run: Any, item: int = 1) -> None:
+    """The first attempt leaves a transaction open: a plain one, a broken one, or one without ``atomic``."""
+    with connection.cursor() as cursor:
+        (rows,) = cursor.execute("SELECT count(*) FROM uncommitted").fetchone()
+    language, zone = translation.get_language(), timezone.get_current_timezone_name()
+    seen.append((language, zone, connection.get_autocommit(), connection.in_atomic_block, rows))
+    translation.activate("fr")
+    timezone.activate("Asia/Seoul")
+    if run.attempt == 1:
+        transaction.set_autocommit(False) if item == 3 else transaction.atomic().__enter__()
+        connection.cursor().execute("INSERT INTO uncommitted VALUES (1)")
+        if item == 2:
+            transaction.set_rollback(True)
+
+
+async def look_and_soil_async(run: Any, item: int = 1) -> None:
+    await sync_to_async(look_and_soil)(run, item)
+
+
+def main() -> None:
+    settings.configure(
+        INSTALLED_APPS=["tenure.integrations.django"],
+        DATABASES={
+            "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1], "OPTIONS": {"timeout": 60}}
+        },
+        LANGUAGE_CODE="de",
+        TIME_ZONE="Europe/Berlin",
+        TENURE={"CONNECT": "local"},
+    )
+    django.setup()
+    connection.cursor().execute("CREATE TABLE uncommitted (value integer)")
+    connection_created.connect(note_connection)
+    shared = {"concurrency": 1, "on_error": lambda run, error: errors.append(str(error)), **QUICK}
+    functions = (look_and_soil, look_and_soil_async)
+    plain = [job(each.__name__, **shared)(each) for each in functions]
+    loops = [job(f"{each.__name__}_loop", each=pages([1, 2, 3, 4]), **shared)(each) for each in functions]
+    barrier = threading.Barrier(4, timeout=PATIENCE_S)
+
+    @job("parallel", each=pages(range(8), 8), item_concurrency=4)
+    def parallel(run: Any, item: int) -> None:
+        connection.cursor().execute("SELECT 1")
+        barrier.wait()
+
+    options = Options(job, coordinator)
+    options.check_with_driver()
+    _project._start()
+    options.check_with_workers()
+
+    for each in plain:
+        wait_until_done(coordinator, each, "ab")
+    for each in loops:
+        wait_until_done(coordinator, each, "a", split=[1, 2, 4])
+    assert seen == [CLEAN] * (2 * 4 + 2 * 7), seen
+    assert len(errors) == 2 * 2 + 2 * 3, errors
+    assert all("its writes were rolled back" in error for error in errors), errors
+
+    before = len(opened)
+    wait_until_done(coordinator, parallel, "a")
+    assert len(opened) - before == 4, "each thread keeps one connection for all of its items"
+    eventually(lambda: all(map(is_closed, opened)), PATIENCE_S)
+
+
+if __name__ == "__main__":
+    main()

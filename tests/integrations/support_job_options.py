@@ -1,0 +1,108 @@
+"""Checks that apply to the ``job`` decorator of each framework."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import tenure
+from tenure.testing import JobDriver, eventually
+from tests.jobs.support_jobs import pages
+
+PATIENCE_S = 60
+
+
+def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str, split: Sequence[int] = ()) -> None:
+    """Let the started workers execute one run after the other, with the runs of the items that a loop splits off."""
+    eventually(lambda: job.name in coordinator.jobs.names(), PATIENCE_S)
+    for id in ids:
+        coordinator.jobs.submit(job.name, id)
+        for each in (id, *(f"{id}:{item}" for item in split)):
+            eventually(functools.partial(_is_done, coordinator, job.name, each), PATIENCE_S)
+
+
+def _is_done(coordinator: tenure.Coordinator, name: str, id: str) -> bool:
+    return coordinator.jobs.run(name, id).state == "done"
+
+
+class Options:
+    """A blocking and an asyncio job for each option. ``context`` fails outside the framework's context."""
+
+    def __init__(self, job: Any, coordinator: tenure.Coordinator, context: Callable[[], object] = lambda: None) -> None:
+        self._coordinator, self._context = coordinator, context
+        self._errors: list[str] = []
+        self._released, self._barrier = threading.Event(), threading.Barrier(3, timeout=PATIENCE_S)
+        self._arrived: list[int] = []
+        self._all_arrived = asyncio.Event()
+        options: dict[str, dict[str, Any]] = {
+            "hang": {"timeout": 0.05},
+            "fail": {"on_error": self._on_error},
+            "meet": {"each": pages([1, 2, 3], 3), "item_concurrency": 3},
+            "chain": {},
+        }
+        self.jobs = {
+            name: job(name, max_attempts=1, **options[kind])(getattr(self, name))
+            for kind in options
+            for name in (kind, f"{kind}_async")
+        }
+
+    def _on_error(self, run: Any, error: Exception) -> None:
+        self._context()
+        self._errors.append(str(error))
+
+    def hang(self, run: Any) -> None:
+        self._released.wait(PATIENCE_S)
+
+    async def hang_async(self, run: Any) -> None:
+        await asyncio.Event().wait()
+
+    def fail(self, run: Any) -> None:
+        raise ValueError("blocking")
+
+    async def fail_async(self, run: Any) -> None:
+        raise ValueError("asyncio")
+
+    def meet(self, run: Any, item: int) -> None:
+        self._context()
+        self._barrier.wait()
+
+    async def meet_async(self, run: Any, item: int) -> None:
+        self._context()
+        self._arrived.append(item)
+        if len(self._arrived) == 3:
+            self._all_arrived.set()
+        await self._all_arrived.wait()
+
+    def chain(self, run: Any, delay: float) -> None:
+        if run.id == "a":
+            self._coordinator.jobs.submit("chain_async", "b", delay, delay=delay)
+            self.jobs["chain"].submit("b", delay, delay=delay)
+
+    async def chain_async(self, run: Any, delay: float) -> None:
+        if run.id == "b":
+            await self.jobs["chain_async"].submit("c", delay, delay=delay)
+
+    def check_with_driver(self) -> None:
+        with JobDriver([self.jobs["chain"], self.jobs["chain_async"]]) as driver:
+            driver.run("a", 600)
+            for expected in ([("chain", "b"), ("chain_async", "b")], [("chain_async", "c")], []):
+                assert [(run.job, run.id) for run in driver.coordinator.jobs.runs(state="scheduled")] == expected
+                driver.advance(601)
+            assert len(list(driver.coordinator.jobs.runs(state="done"))) == 4
+
+    def check_with_workers(self) -> None:
+        jobs = self._coordinator.jobs
+        eventually(lambda: set(self.jobs) <= set(jobs.names()), PATIENCE_S)
+        for name in self.jobs.keys() - {"chain", "chain_async"}:
+            jobs.submit(name, "a")
+        jobs.submit("chain", "a", 0.05)
+        try:
+            eventually(lambda: len(list(jobs.runs(state="done"))) == 6, PATIENCE_S)
+            eventually(lambda: len(list(jobs.runs(state="failed"))) == 4 and len(self._errors) == 2, PATIENCE_S)
+        finally:
+            self._released.set()
+        assert sorted(self._errors) == ["asyncio", "blocking"]
+        assert all("TimeoutError" in str(jobs.run(name, "a").error) for name in ("hang", "hang_async"))

@@ -1,0 +1,104 @@
+"""In each framework, runs and items are isolated from each other as requests are, and the options of jobs work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.support_cli import environ
+from tests.house import ROOT
+from tests.integrations.support_job_options import Options, wait_until_done
+from tests.jobs.support_jobs import QUICK, pages
+
+
+def test_django(tmp_path: Path) -> None:
+    pytest.importorskip("django")
+    command = [sys.executable, "-m", "tests.integrations.program_django_isolation", str(tmp_path / "db.sqlite3")]
+    ended = subprocess.run(command, cwd=ROOT, env=environ({}), capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+
+
+def test_flask() -> None:
+    flask, orm = pytest.importorskip("flask"), pytest.importorskip("sqlalchemy.orm")
+    from tenure.integrations.flask import Tenure
+
+    app = flask.Flask(__name__)
+    app.config["TENURE"] = {"CONNECT": "local"}
+    jobs, session = Tenure(app), orm.scoped_session(orm.sessionmaker())
+    seen: list[object] = []
+    torn_down: list[bool] = []
+
+    @app.teardown_appcontext
+    def teardown(error: BaseException | None) -> None:
+        if "user" in flask.g:
+            session.remove()
+            torn_down.append(error is not None)
+
+    def work(run: Any, item: int = 0) -> None:
+        seen.append((flask.g.get("user"), session.info.get("user")))
+        flask.g.user = session.info["user"] = "ada"
+        assert run.attempt > 1 or item == 2
+
+    async def work_async(run: Any, item: int = 0) -> None:
+        work(run, item)
+
+    declared = [
+        jobs.job(f"{function.__name__}-{kind}", each=each, concurrency=1, **QUICK)(function)
+        for function in (work, work_async)
+        for kind, each in (("plain", None), ("loop", pages([1, 2])))
+    ]
+    options = Options(jobs.job, jobs.coordinator, lambda: flask.current_app.name)
+    options.check_with_driver()
+    jobs._start()
+    try:
+        options.check_with_workers()
+        for job in declared:
+            wait_until_done(jobs.coordinator, job, "a", split=[1] if job.name.endswith("loop") else [])
+    finally:
+        jobs._stop()
+    assert seen == [(None, None)] * 10
+    assert torn_down == [True, False, True, False, False] * 2
+
+
+def test_fastapi() -> None:
+    pytest.importorskip("starlette")
+    orm, extension = pytest.importorskip("sqlalchemy.orm"), pytest.importorskip("sqlalchemy.ext.asyncio")
+    from tenure.integrations.starlette import Tenure
+
+    jobs, user = Tenure("local"), contextvars.ContextVar("user", default="")
+    of_thread = orm.scoped_session(orm.sessionmaker())
+    of_task = extension.async_scoped_session(extension.async_sessionmaker(), asyncio.current_task)
+    seen: list[object] = []
+
+    def look_and_soil(info: dict[str, str]) -> None:
+        seen.append((user.get(), info.get("user")))
+        user.set("ada")
+        info["user"] = "ada"
+
+    async def work_async(run: Any, item: int = 0) -> None:
+        look_and_soil(of_task.info)
+
+    declared = [
+        jobs.job("run", concurrency=1)(lambda run: look_and_soil(of_thread.info)),
+        # The items of a blocking loop share a thread, as the requests of a thread pool do.
+        jobs.job("loop", each=pages([1, 2]))(lambda run, item: look_and_soil({})),
+        jobs.job("run_async", concurrency=1)(work_async),
+        jobs.job("loop_async", each=pages([1, 2]))(work_async),
+    ]
+    options = Options(jobs.job, jobs.coordinator)
+    options.check_with_driver()
+
+    async def main() -> None:
+        async with jobs.lifespan():
+            await asyncio.to_thread(options.check_with_workers)
+            for job in declared:
+                await asyncio.to_thread(wait_until_done, jobs.coordinator, job, "ab")
+
+    asyncio.run(main())
+    assert seen == [("", None)] * 12
