@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tenure import Elected
+from tenure import Elected, NotLeaderError
+from tenure.recipes import Limit
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators, made_form
 from tests.contract.support_forms import Form, LoopThread, Work
 
@@ -41,3 +42,14 @@ def test_auto_extend_holds_past_the_lease_time_in_every_form(
         assert work.lease.confidence == "held"
         work.finish()
     assert all(isinstance(call.result(), Elected) for call in calls)
+
+
+def test_rate_limit_counts_the_entries_of_all_coordinators(ways: Coordinators, name: str) -> None:
+    for coordinator in (ways.one, ways.other):
+        with Limit(coordinator, name, 2, per=300):
+            pass
+    with pytest.raises(NotLeaderError), Limit(ways.one, name, 2, per=300, wait_time=0):
+        pass
+    for coordinator in (ways.one, ways.other, ways.one):
+        with Limit(coordinator, f"{name}/short", 2, per=0.05):
+            pass

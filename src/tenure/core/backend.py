@@ -162,6 +162,7 @@ class Backend(ABC):
         timeout_s: for verbs that give no timeout of their own.
         node_id: what people see of this process, where a verb names no other.
         alive: whether the backend can still answer.
+        skips_rate_limits: a ``JobDriver`` uses it, whose clock stands still while a job runs.
         carries_messages: ``subscribe`` and ``Write.message`` work, at least within this process.
         lists_in_order: ``records`` returns the keys in ascending order.
         limits_records: the records have little room, and ``records_used`` works.
@@ -173,6 +174,7 @@ class Backend(ABC):
     """
 
     promises: Promises
+    skips_rate_limits = False
     carries_messages = False
     lists_in_order = False
     limits_records = False

@@ -1,4 +1,4 @@
-"""At most so many at once, over all processes."""
+"""Concurrency limits and rate limits across processes."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
-from typing import Any, Generic, TypeVar, cast
+from dataclasses import replace
+from typing import Any, Final, Generic, TypeVar, cast
 
+from tenure.core import arguments
+from tenure.core.arguments import Seconds
 from tenure.core.lease import AsyncLease, Lease
-from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.blocking import LeaderGroupElector, Leading
 from tenure.electors.callables import check_async, check_sync
@@ -19,10 +22,30 @@ from tenure.electors.tasks import AsyncLeaderGroupElector, AsyncLeading
 
 B = TypeVar("B")
 F = TypeVar("F", bound=Callable[..., Any])
+E = TypeVar("E", LeaderGroupElector, AsyncLeaderGroupElector)
+
+WAIT_S: Final = 30.0
 
 
-def _options(at_most: int, wait_time: float) -> ElectionOptions:
-    return ElectionOptions(max_leaders=at_most, wait_time=wait_time, lease_time=RENEWED_LEASE_S, auto_extend=True)
+class _Electors(Generic[E]):
+    """A rate limit releases each lease immediately, and ``min_lease_time`` keeps its slot occupied for the rest of the period."""
+
+    def __init__(
+        self, kind: type[E], coordinator: AnyCoordinator, at_most: int, per: Seconds | None, wait_time: Seconds | None
+    ) -> None:
+        period = 0.0 if per is None else arguments.duration_ms(per, "per", 1, LEASE_MAX_MS) / 1000
+        options = ElectionOptions(
+            max_leaders=at_most,
+            wait_time=WAIT_S + period if wait_time is None else wait_time,
+            lease_time=max(RENEWED_LEASE_S, period),
+            auto_extend=per is None,
+        )
+        self.limits_rate, self._coordinator = per is not None, coordinator
+        self._plain: E = kind(coordinator, options)
+        self._paced: E = kind(coordinator, replace(options, min_lease_time=period))
+
+    def current(self) -> E:
+        return self._paced if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
 
 
 def _owner() -> object:
@@ -73,7 +96,10 @@ class _Places(Generic[B]):
 
 
 class Limit:
-    """Let at most ``at_most`` callers in at once, over all processes: ``with limit:`` or ``@limit``. One object serves many threads.
+    """Limit concurrency or a rate across all processes: ``with limit:`` or ``@limit``. One object serves many threads.
+
+    Without ``per``, at most ``at_most`` callers are inside concurrently. With ``per``, at most ``at_most`` enter within any period of
+    that length, however long they stay. The block then holds no lease, and the one that ``with`` returns is already released.
 
     Enter and leave in one ``with`` statement or exit stack. Otherwise a place stays taken until no block of this object is open.
     Under a time limit that raises from a signal handler, prefer ``@limit``: ``with limit:`` keeps its place if the exception arrives
@@ -81,13 +107,14 @@ class Limit:
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
-        name: what is limited, such as ``api/stripe``. All callers with one name should give the same number; the smallest one counts.
+        name: what is limited, such as ``api/stripe``. All callers with one name should pass the same numbers.
         at_most: 1 to 1,024.
-        wait_time: seconds to wait for a place, 30 by default.
+        per: seconds or a ``timedelta``, up to 7 days. Each entry costs two requests, so this suits tens of calls per second.
+        wait_time: how long to wait for a place. The default is 30 seconds plus ``per``.
 
     Raises:
         NotLeaderError: on entry, if no place was free in time.
-        LeaseLostError: on exit, if the place was lost meanwhile.
+        LeaseLostError: on exit, if the place was lost meanwhile. With ``per``, that can only happen on entry.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -97,8 +124,16 @@ class Limit:
     one of five
     """
 
-    def __init__(self, coordinator: AnyCoordinator, name: str, at_most: int, *, wait_time: float = 30.0) -> None:
-        self._elector = LeaderGroupElector(coordinator, _options(at_most, wait_time))
+    def __init__(
+        self,
+        coordinator: AnyCoordinator,
+        name: str,
+        at_most: int,
+        *,
+        per: Seconds | None = None,
+        wait_time: Seconds | None = None,
+    ) -> None:
+        self._electors = _Electors(LeaderGroupElector, coordinator, at_most, per, wait_time)
         self._name = name
         self._places: _Places[Leading[Lease]] = _Places()
 
@@ -108,13 +143,16 @@ class Limit:
 
         @functools.wraps(function)
         def limited(*args: Any, **kwargs: Any) -> Any:
-            with self._elector.leading(self._name):
+            with self if self._electors.limits_rate else self._electors.current().leading(self._name):
                 return function(*args, **kwargs)
 
         return cast(F, limited)
 
     def __enter__(self) -> Lease:
-        body: Leading[Lease] = self._elector.leading(self._name)
+        body: Leading[Lease] = self._electors.current().leading(self._name)
+        if self._electors.limits_rate:
+            with body as lease:
+                return lease
         lease = body.__enter__()
         try:
             self._places.add(_owner(), body)
@@ -140,8 +178,16 @@ class Limit:
 class AsyncLimit:
     """``Limit`` for tasks: ``async with limit:``, or ``@limit`` above a coroutine function."""
 
-    def __init__(self, coordinator: AnyCoordinator, name: str, at_most: int, *, wait_time: float = 30.0) -> None:
-        self._elector = AsyncLeaderGroupElector(coordinator, _options(at_most, wait_time))
+    def __init__(
+        self,
+        coordinator: AnyCoordinator,
+        name: str,
+        at_most: int,
+        *,
+        per: Seconds | None = None,
+        wait_time: Seconds | None = None,
+    ) -> None:
+        self._electors = _Electors(AsyncLeaderGroupElector, coordinator, at_most, per, wait_time)
         self._name = name
         self._places: _Places[AsyncLeading[AsyncLease]] = _Places()
 
@@ -151,13 +197,16 @@ class AsyncLimit:
 
         @functools.wraps(function)
         async def limited(*args: Any, **kwargs: Any) -> Any:
-            async with self._elector.leading(self._name):
+            async with self if self._electors.limits_rate else self._electors.current().leading(self._name):
                 return await function(*args, **kwargs)
 
         return cast(F, limited)
 
     async def __aenter__(self) -> AsyncLease:
-        body = self._elector.leading(self._name)
+        body = self._electors.current().leading(self._name)
+        if self._electors.limits_rate:
+            async with body as lease:
+                return lease
         lease = await body.__aenter__()
         try:
             self._places.add(_owner(), body)

@@ -115,6 +115,9 @@ class JobDriver:
             JobStorage(self.coordinator).shared.driven = True
             for own in set(owners) - {self.coordinator, *in_use}:
                 stack.enter_context(own._backends.redirected_to(self.coordinator._backends))
+            backend = self.coordinator._backend
+            stack.callback(setattr, backend, "skips_rate_limits", backend.skips_rate_limits)
+            backend.skips_rate_limits = True
             if any(isinstance(job, AsyncJob) for job in given):
                 self._loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             self._jobs = [self._copy(job, crash, flag(raise_errors, "raise_errors")) for job in given]
