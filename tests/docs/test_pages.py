@@ -14,7 +14,11 @@ from tests.support_cluster import free_ports
 pytestmark = pytest.mark.fast
 
 PRINTED: dict[str, dict[str, list[str]]] = {
-    "supervisor": {"supervisor": ["['acme', 'globex']"], "limit": ["charged acme", "one of five"]},
+    "supervisor": {
+        "supervisor": ["['acme', 'globex']"],
+        "limit": ["charged acme", "one of five"],
+        "rate": ["mail to ada@example.com"],
+    },
     "decorators": {
         "functions": ["report-eu, day 1", "report-us, day 2", "None", "indexed 45 True", "slot 0"],
         "unled": [

@@ -13,6 +13,6 @@ FILE = "docs/testing-your-code.md"
 
 def test_the_project_of_the_page_passes_its_tests(tmp_path: Path) -> None:
     files = {f"{name}.py": text for name, text in examples(FILE).items()}
-    assert set(files) == {"jobs.py", "test_jobs.py", "test_group.py"}
+    assert set(files) == {"mails.py", "test_mails.py", "jobs.py", "test_jobs.py", "test_group.py"}
     result = run_pytest(tmp_path, files)
-    assert re.search(r"^7 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
+    assert re.search(r"^10 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
