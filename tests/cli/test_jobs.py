@@ -168,7 +168,7 @@ def test_all_doubts_about_one_step_are_resolved(tenure_coordinator: tenure.Coord
     assert "either their ids, --all" in jobs("resolve cli-doubts --done", 2)
     assert "not in doubt about step 'mail'" in jobs("resolve cli-doubts b --step mail --done", 2)
     assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
-    assert [job.run(id).state for id in "abc"] == ["done", "in_doubt", "done"]
+    assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 
 
 def test_command_continues_after_a_run_that_refuses_it(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:

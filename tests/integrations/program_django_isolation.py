@@ -30,7 +30,7 @@ def note_connection(connection: Any, **_: object) -> None:
 
 def is_closed(raw: Any) -> bool:
     try:
-        return raw.total_changes < 0
+        return bool(raw.total_changes < 0)
     except connection.Database.ProgrammingError:
         return True
 

@@ -34,7 +34,6 @@ def test_flask() -> None:
     seen: list[object] = []
     torn_down: list[bool] = []
 
-    @app.teardown_appcontext
     def teardown(error: BaseException | None) -> None:
         if "user" in flask.g:
             session.remove()
@@ -48,6 +47,7 @@ def test_flask() -> None:
     async def work_async(run: Any, item: int = 0) -> None:
         work(run, item)
 
+    app.teardown_appcontext(teardown)
     declared = [
         jobs.job(f"{function.__name__}-{kind}", each=each, concurrency=1, **QUICK)(function)
         for function in (work, work_async)

@@ -27,4 +27,4 @@ def test_pyright_reports_exactly_the_marked_lines(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "basedpyright", "--outputjson"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
     reported = {each["range"]["start"]["line"] + 1 for each in json.loads(output)["generalDiagnostics"]}
-    assert reported == {number for number, line in enumerate(source.splitlines(), 1) if "# type: ignore" in line}
+    assert reported == {number for number, line in enumerate(source.splitlines(), 1) if "# type: ignore[" in line}

@@ -48,14 +48,13 @@ else:
     Ts = TypeVarTuple("Ts")
     Plain = ParamSpec("Plain")
     Loop = ParamSpec("Loop")
+    # A job's function takes at least the run, so only one with unknown parameters matches this.
+    TakesAnything = Callable[[], object]
 
     class SubmitOptions(TypedDict, total=False):
         at: datetime | None
         delay: Seconds | None
         connection: object
-
-    class TakesAnything(Protocol):
-        def __call__(self, *args: object, **kwargs: object) -> object: ...
 
     class SubmitCall(Generic[Function_co, R_co]):
         @overload
