@@ -116,7 +116,8 @@ def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenur
         keys.append(key)
         began.set()
         try:
-            await asyncio.sleep(60 * (len(keys) == 1))
+            if len(keys) == 1:
+                await asyncio.Event().wait()
         except asyncio.CancelledError:
             cancelled.append(True)
             raise
@@ -176,7 +177,7 @@ def test_overruled_call_is_listed_although_its_task_times_out(
             monkeypatch.setattr(JobStorage, "resolve", resolve_slowly)
         else:
             tenure_fake.clock.advance(2000)
-            await asyncio.sleep(600)
+            await asyncio.Event().wait()
 
     @tenure.aio.job(tenure_fake, "job", timeout=1000, **QUICK)
     async def job(run: AsyncRun) -> None:
@@ -241,7 +242,7 @@ def test_cancel_cancels_a_task_that_hangs(tenure_local: tenure.Coordinator, hang
         @tenure.aio.job(tenure_local, "job")
         async def job(run: AsyncRun) -> None:
             began.set()
-            await asyncio.sleep(600)
+            await asyncio.Event().wait()
 
         async with job:
             await job.submit("a")
