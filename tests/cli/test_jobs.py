@@ -214,6 +214,7 @@ def test_failure_is_listed_with_its_traceback_after_the_run_has_succeeded(
     assert [(each["id"], each["state"]) for each in listed] == [("b", "done"), ("a", "done")]
     for line in ("failures cli-failures", "show cli-failures a"):
         assert ", in divide\nZeroDivisionError: " in jobs(line)
+    assert listed[0]["traceback"].count("File") == 1, "the engine's own frames are omitted"
     assert "no job is registered" in jobs("failures cli-typo", 2)
 
 

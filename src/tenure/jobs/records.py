@@ -48,10 +48,15 @@ def describe(error: BaseException) -> str:
 
 
 def traceback_of(error: BaseException) -> str:
-    """The innermost frames with their files, lines and functions. It contains neither source code nor values."""
+    """The innermost frames with their files, lines and functions. It contains neither source code nor values.
+
+    The job engine's own frames are omitted, unless there are no others.
+    """
+    every = list(traceback.walk_tb(error.__traceback__))
+    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith("tenure.jobs.")]
     frames = [
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
-        for frame, line in traceback.walk_tb(error.__traceback__)
+        for frame, line in others or every
     ]
     text = "".join(frames).encode("ascii", "replace").decode()[-TRACEBACK_MAX_CHARACTERS:]
     return text[text.find('  File "') :] if frames else ""
