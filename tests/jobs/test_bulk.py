@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
+
 import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.bulk import UNANSWERED_MAX, for_runs
+from tenure.jobs.records import JobHistory
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 
@@ -24,3 +28,24 @@ def test_only_an_outage_stops_the_command(tenure_fake: FakeCoordinator, error: t
 
     errors = without_loop(for_runs(JobStorage(tenure_fake), IDS, command, counts.append))
     assert (list(errors), counts[-1]) == (IDS, asked)
+
+
+def test_concurrent_cancellations_do_not_compete_for_the_history(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, ids = tenure.job(tenure_local, "bulk-cancel")(lambda run: None), IDS[:20]
+    for id in ids:
+        job.submit(id)
+    write, written = JobStorage.write, list[bool]()
+
+    async def counted(*args: Any) -> bool:
+        written.append(succeeded := await write(*args))
+        return succeeded
+
+    monkeypatch.setattr(JobStorage, "write", counted)
+    aio = tenure_local.aio
+    assert not asyncio.run(for_runs(JobStorage(aio), ids, lambda id: aio.jobs.cancel("bulk-cancel", id)))
+    assert all(written)
+    history = without_loop(JobStorage(tenure_local).read(JobHistory, "bulk-cancel"))
+    assert history is not None
+    assert {run.id for run in history.runs} == set(ids)

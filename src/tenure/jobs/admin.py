@@ -251,10 +251,20 @@ class AsyncJobs:
         finally:
             if asked:
                 await storage.change_control(name, functools.partial(_ask_to_cancel, id, False))
-        with contextlib.suppress(CoordinationError):
-            await storage.record_history(name)
+        await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
+
+    async def _record_history(self, name: str) -> None:
+        """Concurrent commands would compete for one record, so the first of them writes the runs of the others too."""
+        recording = self._storage.shared.recording
+        if name not in recording:
+            recording.add(name)
+            try:
+                with contextlib.suppress(CoordinationError):
+                    await self._storage.record_history(name)
+            finally:
+                recording.discard(name)
 
     async def dismiss_duplicates(self, name: str) -> int:
         """Clear a job's list of possible duplicates after you have dealt with them. Returns how many there were."""

@@ -68,6 +68,7 @@ class Shared:
         read_at: when the listing of ``controls`` and ``declared`` began.
         changes, changes_seen: how often this process has learned that they have changed, now and when that listing began.
         unrecorded: by job, the finished runs that are not in its history yet.
+        recording: the jobs whose history an operator command is writing.
         orphans_seen: when this process first saw each old entry whose run has not been written.
         listeners: they get this process's messages on a backend that can neither carry nor watch them.
         driven: a ``JobDriver`` executes the runs, so there is no outbox.
@@ -87,6 +88,7 @@ class Shared:
     unrecorded: defaultdict[str, deque[Summary]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
     )
+    recording: set[str] = field(default_factory=set)
     orphans_seen: dict[str, float] = field(default_factory=dict)
     listeners: list[Callable[[str], object]] = field(default_factory=list)
     outbox_identity: str = ""
