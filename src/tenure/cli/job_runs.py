@@ -20,7 +20,7 @@ from tenure.jobs.status import RunState, group_failures
 from tenure.jobs.storage import JobStorage
 
 EXIT_PARTLY_DONE: Final = 1
-PROGRESS_EVERY: Final = 500
+PROGRESS_EVERY: Final = 100
 IDS_SHOWN: Final = 5
 _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 

@@ -1,6 +1,6 @@
 "use strict";
 // Commands for many runs, and the list of a job's failures.
-const BATCH = 100;
+const BATCH = 50;
 const ERRORS_SHOWN = 100;
 const DAYS = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const bulk = { name: null, errors: [] };
