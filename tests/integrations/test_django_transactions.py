@@ -6,11 +6,15 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+import tenure
+from tenure.testing import JobDriver, every_crash
 from tests.cli.support_cli import environ
+from tests.stores.test_mysql import Mysql
 from tests.support_postgres import running_postgres
 
 pytest.importorskip("django")
@@ -40,3 +44,25 @@ def test_transactions_on_postgresql(store: str) -> None:
             "ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "shop", "HOST": host,
         }  # fmt: skip
         run_program(database, "database?grace=0" if store == "database" else f"{url}&grace=0")
+
+
+@pytest.mark.long
+def test_transactions_on_mariadb() -> None:
+    with Mysql("mariadb").running() as server:
+        server.ask("CREATE DATABASE shop")
+        address: dict[str, Any] = {"host": "127.0.0.1", "port": server.port, "user": "root", "database": "shop"}
+        with pytest.importorskip("pymysql").connect(**address) as db, tenure.local() as coordinator:
+            server.ask("CREATE TABLE shop.credits (name text)")
+            cursor, crashes = db.cursor(), 0
+
+            @tenure.job(coordinator, "credit")
+            def credit(run: tenure.Run) -> None:
+                run.step("credit", lambda key: cursor.execute("INSERT INTO credits VALUES ('ada')"), connection=db)
+
+            for crash in every_crash():
+                crashes += 1
+                with JobDriver(credit, crash) as driver:
+                    assert driver.run("a").state == "done"
+            assert cursor.execute("SELECT * FROM credits") == crashes
+        database = {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "USER": "root", "HOST": "127.0.0.1"}
+        run_program({**database, "PORT": server.port}, "local", "import pymysql; pymysql.install_as_MySQLdb()")

@@ -1,0 +1,1 @@
+"""Orders that are submitted and credited in transactions, while their submitters and workers are killed."""
