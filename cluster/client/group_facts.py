@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
@@ -43,12 +44,16 @@ class GroupFacts(LinkListener):
 
     def fetch(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
         """Ask the Raft leader. The value is that of ``Backend.losses``."""
-        return _FactsRequest(self._dispatcher, Operation("losses", MEMBERS.frame, self._read), timeout_s)
+        read = functools.partial(self._read, self._dispatcher.clock())
+        return _FactsRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
 
-    def _read(self, reply: Reply) -> tuple[Loss, ...]:
+    def _read(self, sent: float, reply: Reply) -> tuple[Loss, ...]:
         status, now = dict(reply[1]), self._dispatcher.clock()
         if "wall_ms" in status:
-            self._wall_offset, self._refresh_at = status["wall_ms"] / 1000 - now, now + READING_S
+            # The clock was read at some time since ``sent``. A late answer says little, so it corrects the estimate only as far as it must.
+            wall = status["wall_ms"] / 1000
+            before = self._dispatcher.wall() - now if self._wall_offset is None else self._wall_offset
+            self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + READING_S
         rows = status.get("restores", ())
         losses = tuple(Loss(since / 1000, until / 1000, int(first)) for since, until, first in rows)
         if not all(loss.until for loss in losses):

@@ -173,7 +173,7 @@ class StoreBackend(Backend):
     # For the job engine.
 
     def server_wall(self) -> float | None:
-        return None if self.documents.reading_age() == float("inf") else self.documents.store_time()
+        return self.documents.likely_store_time()
 
     def known_losses(self) -> tuple[Loss, ...] | None:
         return () if self.documents.epoch == "" else self.grace.known_losses()

@@ -80,3 +80,29 @@ def test_scheduled_run_that_is_lost_just_before_its_cursor_is_written_is_not_for
     found = world.run()
     assert any(key.startswith("job/run/") for key in lost)
     assert (found.unsafe, found.stuck, found.hidden) == ([], [], [])
+
+
+@pytest.mark.parametrize("backend", ["store", "local"])
+def test_answer_that_arrives_late_does_not_shorten_a_delay(backend: str) -> None:
+    with contextlib.closing(World(backend, "common", 0, ["reminders"], [])) as world:
+        process, coordinator = world.connect("submitter")
+        job = world.application.define(coordinator, 1)["reminders"]
+        _finish(process, job.submit("first"))
+
+        def freeze_once(process: Process) -> None:
+            process.freeze(4.0)
+            world.network.on_write = lambda process: None
+
+        async def read_the_clock() -> None:
+            world.network.on_write = freeze_once
+            if backend == "store":
+                await coordinator.records.put("any", b"")
+            else:
+                await coordinator._backend.run_async(coordinator._backend.losses(5.0))
+
+        _finish(process, read_the_clock())
+        due = process.wall() + 60
+        _finish(process, job.submit("second", delay=60))
+        run = _finish(process, JobStorage(coordinator).peek("reminders", "second"))
+        assert run is not None
+        assert run.wake_at == pytest.approx(due, abs=0.1)

@@ -176,12 +176,17 @@ class Documents:
         # The store's clock lies between ``clock() + _least`` and ``clock() + _most``.
         self._least = self._most = 0.0
         self._read_at = float("-inf")
+        self._likely: float | None = None
 
     # Time.
 
     def store_time(self) -> float:
         """The store's clock, rounded down."""
         return self.clock() + self._least
+
+    def likely_store_time(self) -> float | None:
+        """The best estimate of the store's clock, which a late answer does not set back. None before the first reading."""
+        return None if self._likely is None else self.clock() + self._likely
 
     def reading_age(self) -> float:
         """Seconds since the store's clock was last read. It is infinite before the first reading."""
@@ -241,6 +246,8 @@ class Documents:
             # A reading is as old as its request: the process may have been paused since, and a token from it would be too low.
             self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
             self._read_at = sent
+            before = self.wall() - self.clock() if self._likely is None else self._likely
+            self._likely = min(max(before, self._least), self._most)
         self.write_log.answered(sent, self.epoch, seen.epoch)
         if seen.epoch != self.epoch:
             self.epoch_changes += 1
