@@ -6,11 +6,25 @@ import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
+import pytest
+
 import tenure
+from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.rules.bodies import NameBody, StoredHolder
+from tenure.stores.rules.names import NAMES
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import held
+from tests.stores.support_memory import held, lose_next_answer, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
+
+HOUR = 3600
+CLIENT = "this-process"
+
+
+@pytest.fixture
+def witnessed(coordinator: Any) -> None:
+    """Give the process the id by which a witness would free its names."""
+    coordinator._backend._holding.client = CLIENT
 
 
 def waiting_for_b(coordinator: tenure.Coordinator, threads: ThreadPoolExecutor, **options: Any) -> Future[Any]:
@@ -22,6 +36,15 @@ def waiting_for_b(coordinator: tenure.Coordinator, threads: ThreadPoolExecutor, 
 def token_of(coordinator: tenure.Coordinator, name: str) -> int | None:
     leader = coordinator.state(name).leader
     return None if leader is None else leader.token
+
+
+def stored(coordinator: tenure.Coordinator, name: str) -> StoredHolder:
+    body: NameBody = run(coordinator, lambda backend: backend.documents.get(NameBody, NAMES + name))
+    return body.holders[0]
+
+
+def wait_until_provisional(coordinator: tenure.Coordinator, name: str) -> None:
+    eventually(lambda: stored(coordinator, name).stamp.seconds <= 10, what=f"{name} has a short lease")
 
 
 def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordinator) -> None:
@@ -84,3 +107,80 @@ def test_starts_again_if_a_name_is_revoked_while_it_waits(coordinator: tenure.Co
             assert coordinator.revoke("a") == 1
             eventually(lambda: token_of(coordinator, "a") not in (None, revoked))
         assert waiting.result()[1].token > revoked
+
+
+@pytest.mark.usefixtures("witnessed")
+@pytest.mark.parametrize("options", [{"min_lease_time": HOUR}, {"free_early": False}])
+def test_process_that_dies_while_it_waits_blocks_no_name(
+    coordinator: tenure.Coordinator, options: dict[str, Any]
+) -> None:
+    with ThreadPoolExecutor(1) as threads, held(coordinator, "b"):
+        waiting_for_b(coordinator, threads, lease_time=HOUR, **options)
+        wait_until_provisional(coordinator, "a")
+        assert run(coordinator, lambda backend: backend._rules.client_ended("a", CLIENT)) == 1
+        held(coordinator, "a").release()
+
+
+@pytest.mark.usefixtures("witnessed")
+@pytest.mark.parametrize("free_early", [True, False])
+def test_requested_options_are_stored_after_a_wait(coordinator: tenure.Coordinator, free_early: bool) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        with held(coordinator, "b"):
+            waiting = waiting_for_b(coordinator, threads, lease_time=HOUR, min_lease_time=60, free_early=free_early)
+        assert waiting.result()[1].remaining() > HOUR / 2
+    first, last = stored(coordinator, "a"), stored(coordinator, "b")
+    assert first.stamp.seconds == pytest.approx(HOUR)
+    assert (first.lease_time, first.client, first.renew_every) == (HOUR, CLIENT if free_early else "", 0)
+    if free_early:
+        assert first.minimum is not None
+        assert last.minimum is not None
+        assert first.minimum.wall >= last.minimum.wall
+
+
+def test_does_not_return_a_name_that_was_just_revoked(coordinator: tenure.Coordinator) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        with held(coordinator, "b"):
+            waiting = waiting_for_b(coordinator, threads, lease_time=HOUR)
+            wait_until_provisional(coordinator, "a")
+            revoked = token_of(coordinator, "a")
+            assert coordinator.revoke("a", force=True) == 1
+        assert waiting.result()[1].token == token_of(coordinator, "a") != revoked
+
+
+def test_first_name_gets_its_full_lease_time_after_a_later_one_was_lost(coordinator: tenure.Coordinator) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        with held(coordinator, "c"):
+            waiting = threads.submit(coordinator.acquire_all, list("abc"), lease_time=HOUR, wait_time=10)
+            eventually(lambda: coordinator.state("c").waiters == 1)
+            wait_until_provisional(coordinator, "b")
+            assert coordinator.revoke("b", force=True) == 1
+        assert waiting.result() is not None
+    assert [stored(coordinator, name).stamp.seconds for name in "abc"] == pytest.approx([HOUR] * 3)
+
+
+def test_confirms_earlier_names_after_a_connection_error(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tenure.connect(url) as operator, ThreadPoolExecutor(1) as threads:
+        revoked: list[int | None] = []
+
+        def revoke() -> None:
+            revoked.append(token_of(operator, "a"))
+            operator.revoke("a", force=True)
+
+        lose_next_answer(monkeypatch, NAMES + "b", lambda: threads.submit(revoke).result())
+        leases = coordinator.acquire_all(["a", "b"], lease_time=HOUR, timeout=30)
+        assert leases is not None
+        assert leases[0].token == token_of(operator, "a") != revoked[0]
+
+
+def test_free_names_cost_one_write_each(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys: list[str] = []
+
+    def swap(store: MemoryStore, key: str, *rest: Any) -> object:
+        keys.append(key)
+        return real_swap(store, key, *rest)
+
+    monkeypatch.setattr(MemoryStore, "swap", swap)
+    assert coordinator.acquire_all(list("abc"), lease_time=HOUR, wait_time=10) is not None
+    assert [key for key in keys if key.startswith(NAMES)] == [NAMES + name for name in "abc"]

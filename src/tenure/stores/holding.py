@@ -18,7 +18,7 @@ from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknow
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
 from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal
-from tenure.stores.rules.leases import CONFIRM_EVERY_S, Hold, LeaseRules
+from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.records import RecordWrite
 from tenure.stores.rules.requests import Rule, Sleep
@@ -41,8 +41,8 @@ RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 RENEWAL_PATIENCE: Final = 0.1
 # A grant that took longer than this part of the time between two renewals is renewed immediately.
 LATE_GRANT: Final = 0.25
-# ``acquire_all`` renews the names that it has held for longer than this part of the time between two renewals before it returns.
-STALE_HOLD: Final = 0.1
+# While ``acquire_all`` waits, it holds its earlier names for at most this long at a time, because its process may be killed.
+PROVISIONAL_MS: Final = 10_000
 # A name is crowded if renewals keep its document busy for more than this part of the time.
 CROWDED: Final = 0.3
 _OBSTACLES: Final = {
@@ -73,6 +73,11 @@ def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
 
 def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
     task.urgent, task.patience_s = True, min(task.patience_s, lease.granted_ms / 1000 * RENEWAL_PATIENCE)
+
+
+def _provisional(spec: AcquireSpec) -> AcquireSpec:
+    """The options with which ``acquire_all`` holds a name while it waits for another."""
+    return spec._replace(lease_ms=min(spec.lease_ms, PROVISIONAL_MS), min_ms=0, auto_extend=True, free_early=True)
 
 
 class Holding:
@@ -140,13 +145,17 @@ class Holding:
 
         A caller never holds a name that sorts after the one it waits for, so callers cannot deadlock. If it loses a name, it therefore
         gives up the later ones before it starts again.
+
+        Each name is granted with the requested options, so free names cost one write each. Any delay makes the names in ``holds``
+        provisional. The requested options are then written again at the end, which also shows that no name was revoked meanwhile.
         """
         ordered, spec = sorted(requests, key=lambda request: request.name), requests[0].spec
+        # If there are holds already, the rule was restarted after an error.
+        yield from self._keep(holds, spec)
         while True:
             yield from self._withdraw_all(ordered[len(holds) + 1 :])
             if len(holds) == len(ordered):
-                if spec.wait_ms:
-                    yield from self._keep(holds[:-1], spec, STALE_HOLD)
+                yield from self._finalize(holds, spec)
                 if not self._any_lost(holds):
                     by_name = {hold.name: hold for hold in holds}
                     return [self._lease(spec, by_name[request.name]) for request in requests]
@@ -171,20 +180,31 @@ class Holding:
             if request.tokens or request.queued:
                 yield from self.grants.withdraw(request)
 
-    def _keep(self, holds: list[Hold], spec: AcquireSpec, after: float = 1.0) -> Rule[float]:
-        """Renew the names that ``acquire_all`` has so far, if ``after`` times the usual interval has passed since their last renewal.
+    def _keep(self, holds: list[Hold], spec: AcquireSpec) -> Rule[float]:
+        """Make the names that ``acquire_all`` has so far provisional, and renew those that are due.
 
         Returns when the next renewal is due. If a name is lost, its deadline becomes 0.
         """
-        due = float("inf")
+        due, spec = float("inf"), _provisional(spec)
         for hold in holds:
-            granted_ms = self._granted_ms(spec, hold)
-            every_s = min(CONFIRM_EVERY_S, granted_ms / 1000 * RENEW_AT)
-            is_due = self.loop.clock() >= counted_from(hold.deadline, granted_ms) + every_s * after
-            if is_due and (yield from self.rules.renew(hold, spec.lease_ms / 1000)):
-                hold.deadline = 0.0
-            due = min(due, counted_from(hold.deadline, granted_ms) + every_s)
+            if not hold.provisional or self.loop.clock() >= self._renewal_due(hold, spec):
+                if (yield from self.rules.change_options(hold, spec, self.client)):
+                    hold.deadline = 0.0
+                hold.provisional = True
+            due = min(due, self._renewal_due(hold, spec))
         return due
+
+    def _renewal_due(self, hold: Hold, spec: AcquireSpec) -> float:
+        return counted_from(hold.deadline, self._granted_ms(spec, hold)) + self.rules.renew_every_s(spec, hold.epoch)
+
+    def _finalize(self, holds: list[Hold], spec: AcquireSpec) -> Rule[None]:
+        """Give the provisional names their requested options. If a name is lost, its deadline becomes 0."""
+        for hold in holds:
+            if hold.provisional and not self._any_lost(holds):
+                # Before the write, so that ``_keep`` undoes it if no answer comes.
+                hold.provisional = False
+                if (yield from self.rules.change_options(hold, spec, self.client)):
+                    hold.deadline = 0.0
 
     def _wait(
         self, task: Task[Grants], request: Acquisition, holds: list[Hold], wait_until: float
@@ -197,11 +217,13 @@ class Holding:
             got = yield from self.grants.attempt(request, waits)
             if isinstance(got, Hold):
                 return got
-            if got.why == "again":
-                continue
+            if not waits and got.why == "held":
+                return None
             renew_at = yield from self._keep(holds, request.spec)
             if self._any_lost(holds):
                 return None
+            if got.why == "again":
+                continue
             if got.why == "grace":
                 yield from self.sit_out(task, about, got.seconds)
                 continue

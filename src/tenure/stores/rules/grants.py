@@ -166,8 +166,9 @@ class GrantRules:
             return Refusal("again")
         self._names.tidy(body, spare=request.id)
         if mine := holder(body, request.id):
-            # The answer to an earlier attempt was lost.
+            # The answer to an earlier attempt was lost, or ``acquire_all`` is starting again and holds the name provisionally.
             if self._stands(request, mine, draft.seen.epoch) and not mine.revoked:
+                mine = self._rules.with_options(mine, request.spec, request.client, draft.seen.epoch)
                 return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))
             self._abandon(body, mine)
         refusal = self._refusal(request, draft) or (request.veto and request.veto(draft))
@@ -194,7 +195,6 @@ class GrantRules:
             next(slot for slot in itertools.count() if slot not in taken)
         ]
         lease_s = spec.lease_ms / 1000
-        client = request.client if spec.free_early else ""
         mine = StoredHolder(
             request.id,
             token=documents.number_after(body.token),
@@ -205,10 +205,8 @@ class GrantRules:
             since=documents.time_in(body),
             stamp=documents.stamp(lease_s),
             metadata=spec.metadata.decode(),
-            renew_every=round(self._rules.renew_every_s(spec, draft.seen.epoch), 3) if spec.auto_extend else 0.0,
-            client=client,
-            minimum=documents.stamp(spec.min_ms / 1000) if client and spec.min_ms else None,
         )
+        mine = self._rules.with_options(mine, spec, request.client, draft.seen.epoch)
         request.tokens[mine.token] = (documents.clock(), draft.seen.epoch)
         if body.former:
             others = tuple(

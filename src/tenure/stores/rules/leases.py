@@ -50,9 +50,9 @@ class Hold:
     """What a holder knows about its lease. Times are by its monotonic clock.
 
     Attributes:
-        entry: as last written.
+        entry: as the holder last wrote it, or is about to.
         granted_at: a time after the grant, from which ``min_lease_time`` counts.
-        end: the latest end that was ever requested. No stamp ends earlier, because any of them may be the one that counts.
+        end: the latest end that was requested. No stamp ends earlier, because any of them may be the one that counts.
         deadline: until when the holder may work.
         epoch: of the last confirmed renewal.
         writes: by record, the number of writes whose outcome is not known.
@@ -62,6 +62,7 @@ class Hold:
         released: a release has begun, so no renewal and no write follows.
         release_event: the number of the event that the first attempt to release was to write.
         gone: a record write has found that the store no longer lists the lease.
+        provisional: ``acquire_all`` has shortened the lease while it waits for another name.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Hold:
     released: bool = False
     release_event: int = 0
     gone: bool = False
+    provisional: bool = False
 
 
 def _rivals(body: NameBody, mine: StoredHolder) -> list[StoredHolder]:
@@ -100,7 +102,26 @@ class LeaseRules:
         trust_s = self.grace.trust_s(epoch)
         return min(CONFIRM_EVERY_S, (min(spec.lease_ms / 1000, trust_s) if spec.auto_extend else trust_s) * RENEW_AT)
 
+    def with_options(self, entry: StoredHolder, spec: AcquireSpec, client: str, epoch: str) -> StoredHolder:
+        """Return ``entry`` with the options of ``spec``. Its ``min_lease_time`` counts from now."""
+        client = client if spec.free_early else ""
+        return entry._replace(
+            lease_time=spec.lease_ms / 1000,
+            renew_every=round(self.renew_every_s(spec, epoch), 3) if spec.auto_extend else 0.0,
+            client=client,
+            minimum=self.documents.stamp(spec.min_ms / 1000) if client and spec.min_ms else None,
+        )
+
     # Holders.
+
+    def change_options(self, hold: Hold, spec: AcquireSpec, client: str) -> Rule[LossReason | None]:
+        """Renew a lease with other options. This may shorten it, so the caller must not have received the lease yet."""
+        now, seconds = self.documents.clock(), spec.lease_ms / 1000
+        # Before the write, which may take effect without an answer.
+        hold.end = min(hold.end, now + seconds)
+        hold.deadline = min(hold.deadline, local_deadline(now, spec.lease_ms))
+        hold.entry = self.with_options(hold.entry, spec, client, hold.epoch)
+        return (yield from self.renew(hold, seconds))
 
     def renew(self, hold: Hold, seconds: float, *, by_hand: bool = False) -> Rule[LossReason | None]:
         """Confirm a lease, and make it last at least ``seconds`` from now. Returns why it is over, if it is."""
@@ -114,7 +135,8 @@ class LeaseRules:
             if mine.revoked:
                 return LossReason.REVOKED
             hold.end = max(hold.end, now + seconds)
-            mine = self._rewrite(hold, draft.body, mine._replace(stamp=self.documents.stamp(hold.end - now)))
+            # Not the stored entry, which may have earlier options.
+            mine = self._rewrite(hold, draft.body, hold.entry._replace(stamp=self.documents.stamp(hold.end - now)))
             if by_hand:
                 self.names.add_event(draft.body, "extended", mine)
                 # Waiters cannot predict this extension: see ``GrantRules.next_poll_s``.
