@@ -1,4 +1,4 @@
-"""An exception from a signal handler does not leave the auto-extended lease of a ``with`` block held."""
+"""An exception from a signal handler releases an auto-extended lease, except at the points that no ``try`` can cover."""
 
 from __future__ import annotations
 
@@ -53,6 +53,16 @@ def limit_decorator(coordinator: Any) -> Callable[[], object]:
     return Limit(coordinator, "job", 1)(lambda: None)
 
 
+def elector(coordinator: Any) -> Callable[[], object]:
+    shared = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True))
+    return lambda: shared.run_if_leader("job", lambda: None)
+
+
+def decorator(coordinator: Any) -> Callable[[], object]:
+    shared = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True))
+    return tenure.leader_only(shared, "job")(lambda: None)
+
+
 def in_a_task(work: Callable[[], Coroutine[Any, Any, object]]) -> Callable[[], object]:
     return lambda: asyncio.run(work())
 
@@ -92,6 +102,11 @@ def async_elector(coordinator: Any) -> Callable[[], object]:
     return in_a_task(lambda: elector.run_if_leader("job", nothing))
 
 
+def async_decorator(coordinator: Any) -> Callable[[], object]:
+    elector = AsyncLeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True))
+    return in_a_task(tenure.leader_only(elector, "job")(nothing))
+
+
 def async_limit(coordinator: Any) -> Callable[[], object]:
     shared = AsyncLimit(coordinator, "job", 1)
 
@@ -106,25 +121,27 @@ def async_limit_decorator(coordinator: Any) -> Callable[[], object]:
     return in_a_task(AsyncLimit(coordinator, "job", 1)(nothing))
 
 
-# Python handles signals before the first instruction of a function, where no ``try`` reaches. Each form names the function, if any,
-# in which that leaves the lease held.
+# Python handles signals before the first instruction of a function, where no ``try`` reaches. Each form lists the functions in which
+# that leaves the lease held.
 FORMS: dict[Form, list[str]] = {
-    lease: ["__enter__"],
-    lease_set: ["__enter__"],
+    lease: ["__enter__", "__exit__"],
+    lease_set: ["__enter__", "__exit__"],
     limit: ["__exit__"],
     limit_decorator: [],
-    async_lease: ["__aenter__"],
-    async_lease_set: ["__aenter__"],
-    async_leading: [],
-    async_elector: [],
+    elector: [],
+    decorator: [],
+    async_lease: ["__aenter__", "__aexit__"],
+    async_lease_set: ["__aenter__", "__aexit__"],
+    async_leading: ["__aexit__"],
     async_limit: ["__aexit__"],
     async_limit_decorator: [],
+    async_elector: [],
+    async_decorator: [],
 }
 
 
 @pytest.fixture
-def coordinator(monkeypatch: pytest.MonkeyPatch) -> Iterator[tenure.Coordinator]:
-    monkeypatch.setattr("tenure.core.lease.ABANDONED_AFTER_S", 0.0)
+def coordinator() -> Iterator[tenure.Coordinator]:
     with tenure.connect("memory:") as opened:
         # Makes the collections below quick.
         gc.freeze()
@@ -136,9 +153,8 @@ def left_held(coordinator: tenure.Coordinator) -> bool:
     """Whether a lease is still held when all calls have ended. It is released then."""
     backend: Any = coordinator._backend
     gc.collect()
-    # Each call takes a turn of the I/O thread, and an abandoned lease needs two before its release begins.
-    for _ in range(3):
-        coordinator.state("job")
+    # The I/O thread handles calls in order, so earlier releases have begun when this one returns.
+    coordinator.state("job")
     eventually(lambda: not backend.loop.tasks)
     left = list(backend.held.leases.values())
     for each in left:
@@ -149,17 +165,22 @@ def left_held(coordinator: tenure.Coordinator) -> bool:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("form", [pytest.param(each, marks=[pytest.mark.long] * (each is not lease)) for each in FORMS])
-def test_interrupt_leaves_no_lease(coordinator: tenure.Coordinator, form: Form) -> None:
+def test_interrupt_releases_the_lease_except_at_the_known_points(
+    coordinator: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture
+) -> None:
     leaks = set()
     for at in range(1, 2000):
+        caplog.clear()
         run = form(coordinator)
         where = interrupted_at(at, run, SOURCES, anywhere=False)
         if not where:
             break
         if left_held(coordinator):
             leaks.add(where)
+            # A limit keeps a reference to the lease of each open block.
+            assert form in (limit, async_limit) or "lease.handle_dropped name=job" in caplog.text, where
     assert at > 50
-    assert [where.split()[-1] for where in leaks] in ([], FORMS[form]), leaks
+    assert sorted(where.split()[-1] for where in leaks) == FORMS[form], leaks
 
 
 def test_interrupted_release_still_releases(coordinator: tenure.Coordinator) -> None:
@@ -186,37 +207,22 @@ def test_lease_that_is_never_entered_stays_held_after_an_error(coordinator: tenu
     assert left_held(coordinator)
 
 
-def test_entered_lease_stays_held_while_its_block_is_open(coordinator: Any) -> None:
-    async def acquire() -> Any:
-        return (await coordinator.aio.acquire("job", auto_extend=True)).for_threads()
+def test_lease_stays_held_when_its_context_manager_is_dropped(coordinator: tenure.Coordinator) -> None:
+    elector = AsyncLeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True))
 
-    with asyncio.run(acquire()):
-        gc.collect()
-        assert coordinator.acquire("job") is None
+    async def work() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            entered = await stack.enter_async_context(elector.leading("job"))
+            stack.pop_all()
+        assert left_held(coordinator)
+        assert not entered.lost.is_set()
 
-
-def test_block_that_ends_without_exit_is_logged(coordinator: Any, caplog: pytest.LogCaptureFixture) -> None:
-    coordinator.acquire("job", auto_extend=True).__enter__()
-    eventually(lambda: "lease.block_abandoned name=job" in caplog.text)
-    assert not left_held(coordinator)
+    asyncio.run(work())
 
 
-def test_collected_generator_keeps_its_lease_during_its_clean_up(
-    coordinator: Any, monkeypatch: pytest.MonkeyPatch
+def test_block_that_ends_without_exit_is_logged_and_stays_held(
+    coordinator: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure.core.lease.ABANDONED_AFTER_S", 60.0)
-    rivals = []
-
-    def steps(cycle: list[object]) -> Iterator[None]:
-        with coordinator.acquire("job", auto_extend=True):
-            try:
-                yield
-            finally:
-                rivals.append(coordinator.acquire("job", wait_time=0.05))
-
-    cycle: list[Any] = []
-    cycle.append(steps(cycle))
-    next(cycle[0])
-    del cycle
-    assert not left_held(coordinator)
-    assert rivals == [None]
+    coordinator.acquire("job", auto_extend=True).__enter__()
+    assert left_held(coordinator)
+    assert "lease.handle_dropped name=job" in caplog.text

@@ -62,9 +62,6 @@ class StubLease:
         if self.lost.is_set():
             raise LeaseLostError(f"{self.name!r} is over")
 
-    def _tie_to(self, manager: object) -> None:
-        """A stub's lease is not renewed."""
-
     def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
         self._owner.give_back(self, outcome)
 

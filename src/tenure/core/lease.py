@@ -9,7 +9,7 @@ import logging
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend
@@ -22,10 +22,6 @@ from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
 from tenure.core.values import ExtendOutcome, Outcome
 
 logger = logging.getLogger(__name__)
-
-# The garbage collector reports a suspended generator's lease as unreachable before it runs the generator's clean-up, which may still
-# need the lease. So an abandoned lease is released this much later.
-ABANDONED_AFTER_S: Final = 5.0
 
 B = TypeVar("B", bound="Block")
 A = TypeVar("A", bound="AsyncBlock")
@@ -56,18 +52,6 @@ def _dropped(state: LeaseState, _: object) -> None:
             "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
             state.shown, state.token,
         )  # fmt: skip
-
-
-def _abandoned(backend: Backend, state: LeaseState, _: object) -> None:
-    """A ``with`` block is over, but did not release its lease. This may run anywhere, so the I/O thread does the work."""
-
-    def release() -> None:
-        if not state.reason:
-            logger.warning("lease.block_abandoned name=%s token=%d", state.shown, state.token)
-            backend.begin_release(state, Outcome.CANCELLED, None)
-
-    if not state.reason and state.process is this_process():
-        backend.loop.post(backend.loop.call_later, ABANDONED_AFTER_S, release)
 
 
 class LeaseBase:
@@ -160,16 +144,6 @@ class LeaseBase:
     def _leases(self) -> Sequence[LeaseBase]:
         return (self,)
 
-    def _tie_to(self, manager: object) -> None:
-        """Release an auto-extended lease if its context manager becomes unreachable.
-
-        A signal handler can raise before the first instruction of ``__exit__``, where no ``try`` helps. The ``with`` statement holds a
-        reference to its context manager, so this never ends a block that is still open.
-        """
-        state = self._state
-        if isinstance(state.handle, weakref.ref):
-            state.handle = weakref.ref(manager, functools.partial(_abandoned, self._backend, state))
-
     def _lease_ms(self, lease_time: object) -> int:
         return self._state.lease_ms if lease_time is None else arguments.lease_ms(lease_time)
 
@@ -195,12 +169,6 @@ def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome) -> None:
             lease.release_soon(outcome)
 
 
-def _enter(leases: Sequence[LeaseBase]) -> None:
-    for lease in leases:
-        lease._tie_to(lease)
-        lease.check()
-
-
 def _exit_soon(leases: Sequence[LeaseBase], error: BaseException | None) -> None:
     note_end(error, *leases)
     release_all_soon(leases, outcome_of(error))
@@ -222,11 +190,13 @@ class Block(ABC):
     @abstractmethod
     def _leases(self) -> Sequence[LeaseBase]: ...
     @abstractmethod
+    def check(self) -> None: ...
+    @abstractmethod
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool: ...
 
     def __enter__(self: B) -> B:
         try:
-            _enter(self._leases)
+            self.check()
             return self
         except BaseException:
             release_all_soon(self._leases, Outcome.NOT_STARTED)
@@ -255,11 +225,13 @@ class AsyncBlock(ABC):
     @abstractmethod
     def _leases(self) -> Sequence[LeaseBase]: ...
     @abstractmethod
+    def check(self) -> None: ...
+    @abstractmethod
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool: ...
 
     async def __aenter__(self: A) -> A:
         try:
-            _enter(self._leases)
+            self.check()
             return self
         except BaseException:
             release_all_soon(self._leases, Outcome.NOT_STARTED)
@@ -287,8 +259,7 @@ class Lease(LeaseBase, Block):
     warning, because the work may still be running.
 
     ``with lease:`` raises ``LeaseLostError`` on entry if the lease is over. It releases the lease on every way out, and never hides an
-    error of its body. On an I/O thread it only begins the release. A lease that was entered is also released, a few seconds later, if it
-    becomes unreachable without ``__exit__``.
+    error of its body. On an I/O thread it only begins the release.
     """
 
     __slots__ = ()

@@ -93,7 +93,6 @@ class LeaseState:
         told: it ended against the holder's will, so ``lost`` is set.
         given_back: the holder has released it, or was never reached.
         handle: a weak reference to the caller's handle, whose callback warns if the caller drops a lease that is still renewed.
-            Once a ``with`` block has begun, the callback releases the lease instead.
     """
 
     def __init__(

@@ -257,7 +257,7 @@ class BodyCancel:
     def arm(self, lease: AsyncLease) -> None:
         loop = asyncio.get_running_loop()
         self._disarm = lease.lost.on_set(lambda: call_loop(loop, lambda: self._cancel(lease)))
-        # Otherwise the lease would keep a finished task alive, and through its exception a block that has ended without ``__aexit__``.
+        # If ``__aexit__`` never runs, the callback would keep the lease reachable, and ``lease.handle_dropped`` would not be logged.
         self._task.add_done_callback(self.disarm)
 
     def _cancel(self, lease: AsyncLease) -> None:

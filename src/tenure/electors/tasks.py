@@ -146,7 +146,6 @@ class AsyncLeading(Generic[L]):
             return cast(L, None)
         self._lease, self._cancel = lease, cancel
         try:
-            lease._tie_to(self)
             self._run.granted(lease)
             if not self._run.may_begin():
                 await give_back(self._run, lease)
@@ -156,7 +155,7 @@ class AsyncLeading(Generic[L]):
                 cancel.arm(lease)
             return cast(L, lease)
         except BaseException:
-            self._abort(lease)
+            self._abort()
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -176,14 +175,15 @@ class AsyncLeading(Generic[L]):
                 return
             await give_back(run, lease)
         except BaseException:
-            self._abort(lease)
+            self._abort()
             raise
         if error is None or by_us or run.given_up is not None:
             run.value()
 
-    def _abort(self, lease: AsyncLease) -> None:
-        """Finish an entry or exit that has raised, for example because of a signal handler."""
+    def _abort(self) -> None:
+        """Finish an entry or exit that has raised, for example because of a signal handler. Does nothing after a complete exit."""
         if self._cancel is not None:
             self._cancel.disarm()
-        context.remove(lease)
-        give_back_soon(self._run, lease)
+        if self._lease is not None:
+            context.remove(self._lease)
+            give_back_soon(self._run, self._lease)

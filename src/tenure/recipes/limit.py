@@ -197,33 +197,43 @@ class AsyncLimit:
 
         @functools.wraps(function)
         async def limited(*args: Any, **kwargs: Any) -> Any:
-            async with self if self._electors.limits_rate else self._electors.current().leading(self._name):
-                return await function(*args, **kwargs)
+            body = self._electors.current().leading(self._name)
+            try:
+                async with self if self._electors.limits_rate else body:
+                    return await function(*args, **kwargs)
+            except BaseException:
+                # A signal handler may have raised at the first instruction of ``__aexit__``.
+                body._abort()
+                raise
 
         return cast(F, limited)
 
     async def __aenter__(self) -> AsyncLease:
         body = self._electors.current().leading(self._name)
-        if self._electors.limits_rate:
-            async with body as lease:
-                return lease
-        lease = await body.__aenter__()
         try:
+            if self._electors.limits_rate:
+                async with body as lease:
+                    return lease
+            lease = await body.__aenter__()
             self._places.add(_owner(), body)
             return lease
         except BaseException:
-            # A signal handler has raised. ``body`` releases its lease when it becomes unreachable.
+            # A signal handler may have raised after the grant.
             self._places.discard(body)
+            body._abort()
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         ended: list[list[AsyncLeading[AsyncLease]]] = []
         try:
             self._places.take(_owner(), ended)
-        finally:
+            async with AsyncExitStack() as ending:
+                for place in ended[0]:
+                    ending.push_async_callback(place.__aexit__, kind, error, trace)
+        except BaseException:
+            # A signal handler may have raised.
             if not ended:
-                # A signal handler has raised.
                 self._places.take(_owner(), ended)
-        async with AsyncExitStack() as ending:
             for place in ended[0]:
-                ending.push_async_callback(place.__aexit__, kind, error, trace)
+                place._abort()
+            raise
