@@ -127,3 +127,21 @@ def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordi
         assert "in report" in str(stored(tenure_fake, id).traceback)
         driver.advance(2 * DAY)
     assert without_loop(JobStorage(tenure_fake).peek("job", id)) is None
+
+
+def test_traceback_of_a_step_begins_in_the_function_that_runs_it(tenure_local: tenure.Coordinator) -> None:
+    async def send(key: str) -> None:
+        raise OSError
+
+    def blocking(run: Run) -> None:
+        run.step("send", raising(OSError()))
+
+    async def awaited(run: AsyncRun) -> None:
+        await run.step("send", send)
+
+    found = [
+        tenure.job(tenure_local, "job")(blocking).run("a"),
+        asyncio.run(tenure.aio.job(tenure_local, "job")(awaited).run("b")),
+    ]
+    names = [[line.split()[-1] for line in str(each.traceback).splitlines()] for each in found]
+    assert names == [["blocking", "do"], ["awaited", "send"]]

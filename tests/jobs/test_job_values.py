@@ -137,8 +137,7 @@ class Shop:
             charged = run.step("charge", charge, key_ttl=key_ttl)
             if run.attempt == 1:
                 kill()
-            text = f"charged {charged['id']}"
-            run.step("receipt", lambda key: self.receipts.append(text))
+            run.step("receipt", lambda key: self.receipts.append(f"charged {charged['id']}"))
 
         self.job = tenure.job(coordinator, "job", **QUICK)(function)
         crash(self.job)

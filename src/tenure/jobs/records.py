@@ -26,6 +26,7 @@ TRACEBACK_MAX_CHARACTERS: Final = 3000
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
+_ENGINE: Final = ("tenure.jobs.", "tenure.core.runtime.")
 
 _PASSWORD: Final = re.compile(
     r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE
@@ -53,7 +54,7 @@ def traceback_of(error: BaseException) -> str:
     The job engine's own frames are omitted, unless there are no others.
     """
     every = list(traceback.walk_tb(error.__traceback__))
-    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith("tenure.jobs.")]
+    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_ENGINE)]
     frames = [
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
         for frame, line in others or every

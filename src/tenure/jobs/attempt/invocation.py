@@ -201,9 +201,7 @@ class Invocation:
     def expire_if_overdue(self) -> None:
         if self.time_left() <= 0 and not self.withdrawn:
             error = TimeoutError(f"the call took longer than the job's timeout of {self._timeout:g} s")
-            for frame in reversed(self.stack()):
-                line = frame.f_lineno or frame.f_code.co_firstlineno
-                error.__traceback__ = TracebackType(error.__traceback__, frame, frame.f_lasti, line)
+            add_frames(error, self.stack())
             self.withdraw(lambda: self._timed_out(error))
 
     def _timed_out(self, error: TimeoutError) -> EndAttempt:
@@ -225,6 +223,13 @@ class Invocation:
             # A state that has already ended with the claim keeps that reason.
             state.over()
             state.finish(reason, detail)
+
+
+def add_frames(error: BaseException, frames: list[FrameType]) -> None:
+    """Put these frames, outermost first, in front of the error's traceback."""
+    for frame in reversed(frames):
+        line = frame.f_lineno or frame.f_code.co_firstlineno
+        error.__traceback__ = TracebackType(error.__traceback__, frame, frame.f_lasti, line)
 
 
 def _copy_of(work: Work) -> Work:

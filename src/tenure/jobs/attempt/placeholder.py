@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from functools import partial
+from types import FunctionType
 from typing import Final, NoReturn
 
 from tenure.jobs.errors import NonRetryableError
@@ -40,6 +43,20 @@ class MissingResult:
 def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
     kind, message = self._tenure_error
     raise kind(message)
+
+
+def refuse_if_captured(do: object) -> None:
+    """Raise the error of a placeholder that a step's function refers to. Inside the call, it would leave the step's outcome unknown."""
+    values = [*do.args, *do.keywords.values()] if isinstance(do, partial) else []
+    if isinstance(do, FunctionType):
+        values += do.__defaults__ or ()
+        for cell in do.__closure__ or ():
+            # The variable may not have been assigned yet.
+            with contextlib.suppress(ValueError):
+                values.append(cell.cell_contents)
+    for value in values:
+        if type(value) is MissingResult:
+            _refuse(value)
 
 
 for _use in (*_USES.split(), *_BINARY.split(), *(f"r{name}" for name in _BINARY.split())):

@@ -8,20 +8,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from json import dumps
+from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
-from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation
-from tenure.jobs.attempt.placeholder import MissingResult
+from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation, add_frames
+from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
-from tenure.jobs.definition import REMOVED, NeverRan, seconds
+from tenure.jobs.definition import REMOVED, Definition, NeverRan, seconds
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.storage import slot
@@ -148,6 +150,8 @@ class Steps:
             self.ended = self.ended or ended
             raise
         except BaseException as error:
+            # The job's function never sees this error, so its traceback would not say where the step is.
+            add_frames(error, _callers_of(sys._getframe()))
             self.ended = self.ended or invocation.failure(error)
             if isinstance(error, Exception):
                 raise self.ended from error
@@ -208,6 +212,8 @@ class Steps:
         if step.intents:
             await self._settle(step, terms)
         if not step.done:
+            if any(each.result_missing for each in self.invocation.run.current.steps.values()):
+                refuse_if_captured(terms.do)
             await self._refuse_open_transaction(terms)
             if terms.database is None:
                 await self._perform(step, terms)
@@ -492,6 +498,16 @@ class _Call:
         log.error(
             "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
         )
+
+
+def _callers_of(frame: FrameType) -> list[FrameType]:
+    """The frames from the job's function down to this one. Empty if the step runs on another thread or task than the function."""
+    callers: list[FrameType] = []
+    while (caller := frame.f_back) is not None:
+        if caller.f_code is Definition.call.__code__:
+            return callers
+        callers.insert(0, frame := caller)
+    return []
 
 
 def unreached(run: StoredRun, name: str) -> EndAttempt:
