@@ -30,7 +30,7 @@ def fulfil_job(coordinator: tenure.Coordinator, url: str) -> tenure.jobs.Job[Any
         return int(written[0])
 
     @tenure.job(coordinator, "fulfil", lease_time=LEASE_S, backoff=(0.1, 1))
-    def fulfil(run: tenure.Run, order: int) -> None:
+    def fulfil(run: tenure.jobs.Run, order: int) -> None:
         credit_sql = "INSERT INTO credits (order_id) VALUES (%s) RETURNING id"
         receipt_sql = "INSERT INTO receipts VALUES (%s, %s) RETURNING order_id"
         with psycopg.connect(url) as db:

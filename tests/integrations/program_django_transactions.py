@@ -63,7 +63,7 @@ def plain(run: Any) -> None:
 
 
 @job("surrounded", accept_lost_writes=True)
-@transaction.atomic
+@transaction.atomic  # type: ignore[untyped-decorator]
 def surrounded(run: Any, passes_connection: bool) -> None:
     run.step("invoice", lambda key: add(run.id), connection=connection if passes_connection else None)
 
@@ -136,7 +136,7 @@ class InProduction(unittest.TestCase):
         with invoice:
             eventually(lambda: invoices() == ["kept"] and list(coordinator.jobs.runs("async-invoice")), 60)
         assert [run.id for run in coordinator.jobs.runs("async-invoice")] == ["async-kept"]
-        assert {run.id for state in (None, "done") for run in coordinator.jobs.runs("invoice", state=state)} == {"kept"}  # type: ignore[arg-type]
+        assert {run.id for state in (None, "done") for run in coordinator.jobs.runs("invoice", state=state)} == {"kept"}
 
     def test_deployment_check_warns_unless_there_is_an_outbox(self) -> None:
         found = {each.id for each in checks.run_checks(tags=["tenure"], include_deployment_checks=True)}

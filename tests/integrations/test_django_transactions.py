@@ -56,7 +56,7 @@ def test_transactions_on_mariadb() -> None:
             cursor, crashes = db.cursor(), 0
 
             @tenure.job(coordinator, "credit")
-            def credit(run: tenure.Run) -> None:
+            def credit(run: tenure.jobs.Run) -> None:
                 run.step("credit", lambda key: cursor.execute("INSERT INTO credits VALUES ('ada')"), connection=db)
 
             for crash in every_crash():

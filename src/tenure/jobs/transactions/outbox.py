@@ -6,7 +6,7 @@ The transaction never writes the run's own record, because two transactions that
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from tenure.core.backend import OutboxRow
@@ -27,7 +27,7 @@ from tenure.jobs.transactions.uncommitted import django_connections, open_django
 
 PAGE: Final = 100
 
-Add = Callable[[JobStorage, StoredRun], Awaitable[bool]]
+Add = Callable[[JobStorage, StoredRun], Coroutine[Any, Any, bool]]
 """Creates a run immediately."""
 
 

@@ -1,0 +1,65 @@
+"""Steps with ``connection=`` and the outbox in the simulation: no seed shows a violation, and each broken rule is found."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tenure.jobs.transactions import outbox
+from tenure.jobs.transactions.step_table import StepTransaction
+from tests.jobs.simulation.transactions import JOBS, TransactionWorld
+from tests.jobs.simulation.world import WORLDS
+
+_run_of, _lock_row = outbox._run_of, StepTransaction._lock_row
+
+
+def violations(backend: str, fault: str, seed: int, job: str, common: list[str] | None = None) -> list[str]:
+    found = TransactionWorld(backend, fault, seed, job, common).run()
+    return [*found.unsafe, *found.stuck, *found.hidden]
+
+
+def test_no_violation() -> None:
+    assert violations("store", "lost writes", 0, "credits") == []
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("backend", "fault"), WORLDS)
+def test_no_violation_in_many_seeds(backend: str, fault: str) -> None:
+    for seed, job in enumerate([*JOBS] * 2):
+        assert violations(backend, fault, seed, job) == [], f"seed {seed}, {job}"
+
+
+async def _nothing(*_: object) -> None:
+    pass
+
+
+async def _ignore_row(transaction: StepTransaction) -> None:
+    await _lock_row(transaction)
+
+
+def _without_its_time(row: Any) -> Any:
+    run: Any = _run_of(row)
+    run.outbox_written = None
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("owner", "attribute", "broken", "world", "violation"),
+    [
+        (StepTransaction, "_lock_row", _ignore_row, ("local", "common", "credits", ["service errors"]), "not listed"),
+        (StepTransaction, "_is_same_run", _nothing, ("store", "lost writes", "fees", []), "not listed"),
+        (outbox, "_run_of", _without_its_time, ("store", "lost writes", "credits", []), "not listed"),
+        (outbox.OutboxMover, "drain", _nothing, ("store", "common", "credits", []), "is not finished"),
+    ],
+    ids=["the row is ignored", "a lost run's row is ignored", "an old outbox row is trusted", "the outbox is not read"],
+)
+def test_finds_break(
+    monkeypatch: pytest.MonkeyPatch, owner: object, attribute: str, broken: Any, world: Any, violation: str
+) -> None:
+    monkeypatch.setattr(owner, attribute, broken)
+    backend, fault, job, common = world
+    assert any(violation in each for seed in range(100) for each in violations(backend, fault, seed, job, common))
