@@ -79,7 +79,9 @@ scheduled("report", every=60)(print)
 
 def check_deployment(project: Path, url: str, jobs: str = JOBS) -> str:
     (project / "shop" / "jobs.py").write_text(jobs)
-    with Servers(project, {"settings.py": SETTINGS}, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT=url) as servers:
+    # The project's own database is SQLite, so it never has an outbox.
+    settings = f'{SETTINGS}SILENCED_SYSTEM_CHECKS = ["tenure.W004"]'
+    with Servers(project, {"settings.py": settings}, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT=url) as servers:
         return servers.run("python manage.py check --deploy --tag tenure")
 
 

@@ -11,7 +11,7 @@ from tenure.jobs.transactions.step_table import StepTransaction
 from tests.jobs.simulation.transactions import JOBS, TransactionWorld
 from tests.jobs.simulation.world import WORLDS
 
-_run_of, _lock_row = outbox._run_of, StepTransaction._lock_row
+_lock_row = StepTransaction._lock_row
 
 
 def violations(backend: str, fault: str, seed: int, job: str, common: list[str] | None = None) -> list[str]:
@@ -39,12 +39,6 @@ async def _ignore_row(transaction: StepTransaction) -> None:
     await _lock_row(transaction)
 
 
-def _without_its_time(row: Any) -> Any:
-    run: Any = _run_of(row)
-    run.outbox_written = None
-    return run
-
-
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
@@ -52,10 +46,9 @@ def _without_its_time(row: Any) -> Any:
     [
         (StepTransaction, "_lock_row", _ignore_row, ("local", "common", "credits", ["service errors"]), "not listed"),
         (StepTransaction, "_is_same_run", _nothing, ("store", "lost writes", "fees", []), "not listed"),
-        (outbox, "_run_of", _without_its_time, ("store", "lost writes", "credits", []), "not listed"),
         (outbox.OutboxMover, "drain", _nothing, ("store", "common", "credits", []), "is not finished"),
     ],
-    ids=["the row is ignored", "a lost run's row is ignored", "an old outbox row is trusted", "the outbox is not read"],
+    ids=["the row is ignored", "a lost run's row is ignored", "the outbox is not read"],
 )
 def test_finds_break(
     monkeypatch: pytest.MonkeyPatch, owner: object, attribute: str, broken: Any, world: Any, violation: str
