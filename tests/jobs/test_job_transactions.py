@@ -27,7 +27,7 @@ from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
 from tests.support_postgres import running_postgres
 
 PATIENCE_S = 60.0
-QUICK_KINDS = ("psycopg", "sqlite", "session+sqlite", "async-session+asyncpg")
+QUICK_KINDS = ("psycopg", "sqlite", "session+sqlite")
 
 
 def kinds(*names: str) -> pytest.MarkDecorator:
@@ -106,7 +106,7 @@ def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
     assert places == ["before credit", "after credit", "end", None]
 
 
-@pytest.mark.parametrize("kind", ["psycopg", "sqlite"])
+@pytest.mark.parametrize("kind", [pytest.param("psycopg", marks=pytest.mark.long), "sqlite"])
 @pytest.mark.parametrize("error", [Killed, ConnectionError])
 def test_step_writes_once_whichever_statement_is_its_last(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
