@@ -87,6 +87,15 @@ def order(run: Any) -> None:
     run.step("place", place, connection=connection)
 
 
+@job("hooked", backoff=(0, 0))
+def hooked(run: Any) -> None:
+    def place(key: str) -> None:
+        transaction.on_commit(lambda: 1 / 0)
+        invoice.submit("child")
+
+    run.step("place", place, connection=connection)
+
+
 @job("commits")
 def commits(run: Any) -> None:
     run.step("invoice", lambda key: transaction.commit(), connection=connection)
@@ -127,6 +136,10 @@ class InProduction(unittest.TestCase):
                 query("DELETE FROM invoices")
                 with JobDriver(each, crash) as driver:
                     assert (driver.run("a").state, invoices()) == ("done", ["a"])
+
+    def test_submit_inside_a_step_survives_a_failure_after_the_commit(self) -> None:
+        with JobDriver([hooked, invoice], raise_errors=False) as driver:
+            assert (driver.run("a").state, invoices()) == ("done", ["child"])
 
     def test_submit_follows_the_transaction(self) -> None:
         submit_three(invoice.submit, "")

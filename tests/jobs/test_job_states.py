@@ -10,7 +10,7 @@ import pytest
 
 from tenure.core.backend import Loss
 from tenure.jobs import states
-from tenure.jobs.records import Intent, Owner, State, Step, StoredRun, Work
+from tenure.jobs.records import Intent, Owner, Resolution, State, Step, StoredRun, Work
 from tenure.jobs.states import Event, RetryPolicy, Transition
 
 pytestmark = pytest.mark.fast
@@ -29,7 +29,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "postponed": lambda run: states.postponed(run, "reason", NOW + 1),
     "handed_back": states.handed_back,
     "abandoned": states.abandoned,
-    "resolved": states.resolved,
+    "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("it wakes"),
     "retried": states.retried,
     "requeued": states.requeued,
     "cancelled": lambda run: states.cancelled(),

@@ -286,3 +286,35 @@ def test_runs_see_neither_the_context_nor_the_thread_state_of_earlier_ones(tenur
         job.submit("b")
         eventually(lambda: len(seen) == 4, 20)
     assert seen == [("", True)] * 4
+
+
+def test_call_that_is_refused_after_its_timeout_still_uses_up_an_attempt(
+    tenure_fake: FakeCoordinator, hang: Hang
+) -> None:
+    def refused_late(key: str) -> None:
+        hang.in_the_service()
+        raise ConnectionRefusedError
+
+    job = tenure.job(tenure_fake, "job", timeout=5, max_attempts=2, **QUICK)(
+        lambda run: run.step("mail", refused_late, retry_on=ConnectionRefusedError)
+    )
+    for _ in range(2):
+        hang.began.clear()
+        hang.over.clear()
+        hang.time_out(tenure_fake, lambda: job.run("a"))
+        assert job.run("a").state == "in_doubt"
+        hang.over.set()
+        eventually(lambda: states(tenure_fake) == {"a": "ready"}, 20)
+    assert job.run("a").state == "failed"
+
+
+def test_worker_that_shuts_down_logs_the_run_that_it_waits_for(
+    tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(supervisor, "STOPPING_LOG_S", (0.0, 60.0))
+    with tenure.job(tenure_local, "job")(hang.in_the_service) as job:
+        job.submit("a")
+        assert hang.began.wait(20)
+        job._stop_new_runs()
+        eventually(lambda: "job.delays_shutdown name=job id=a" in caplog.text, 20)
+        hang.over.set()

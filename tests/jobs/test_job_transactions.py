@@ -233,12 +233,14 @@ def test_loop_finishes_an_item_that_its_first_step_has_removed_from_the_query(sh
             assert shop.credits == ["1", "1 mailed", "2", "2 mailed"], each
 
 
-def test_serialization_failure_is_retried(shop: Shop, fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize(("conflicts", "failures"), [(3, 0), (4, 1)])
+def test_serialization_failure_is_retried(shop: Shop, fake: FakeCoordinator, conflicts: int, failures: int) -> None:
+    calls = itertools.count()
     shop.query("INSERT INTO credits VALUES ('')")
 
     async def function(run: Any, db: Any) -> None:
         async def do() -> None:
-            if run.attempt == 1:
+            if next(calls) < conflicts:
                 shop.query("UPDATE credits SET name = name || 'other '")
             db.execute("UPDATE credits SET name = name || 'step'")
 
@@ -246,8 +248,8 @@ def test_serialization_failure_is_retried(shop: Shop, fake: FakeCoordinator) -> 
         await shop.step(run, do, connection=db)
 
     assert run_once(shop.job(fake, function, **QUICK)).state == "done"
-    assert shop.credits == ["other step"]
-    assert "SerializationFailure" in stored(fake).failures[0].error
+    assert shop.credits == ["other " * conflicts + "step"]
+    assert ["SerializationFailure" in each.error for each in stored(fake).failures] == [True] * failures
 
 
 @kinds("psycopg", "psycopg2", "session+psycopg2")

@@ -5,27 +5,39 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import concurrent.futures.thread  # Its exit handler must be older than ours, so that it runs later.
+import logging
+import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from tenure._serve import serve
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.thread_pool import DaemonExecutor
 from tenure.integrations._application import Application
 from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
 
+# After the work has stopped, the event loop gets this long to end. Calls that were given up can keep it from ever doing so.
+LOOP_END_S: Final = 3.0
+
 
 class _Runner:
-    """Starts and stops an application's work in this process, once."""
+    """Starts and stops an application's work in this process, once.
+
+    Attributes:
+        hangs: its work has stopped, but a call that was given up is still running on a thread that Python would wait for.
+    """
 
     def __init__(self, application: Application) -> None:
         self._application = application
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._stopped = threading.Event()
+        self.hangs = False
 
     def start(self) -> None:
         """Return when the work has started. Idempotent. Raises what opening the coordinator raises."""
@@ -33,7 +45,7 @@ class _Runner:
             if self._thread is not None:
                 return
             began: concurrent.futures.Future[None] = concurrent.futures.Future()
-            self._stop = concurrent.futures.Future()
+            self._stop, self._stopped = concurrent.futures.Future(), threading.Event()
             thread = threading.Thread(
                 target=lambda: asyncio.run(self._run(began)), name="tenure application", daemon=True
             )
@@ -42,6 +54,7 @@ class _Runner:
             self._thread = thread
 
     async def _run(self, began: concurrent.futures.Future[None]) -> None:
+        asyncio.get_running_loop().set_default_executor(DaemonExecutor("tenure to_thread"))
         try:
             async with self._application._connected(), self._application._working():
                 began.set_result(None)
@@ -50,6 +63,8 @@ class _Runner:
             if began.done():
                 raise
             began.set_exception(error)
+        finally:
+            self._stopped.set()
 
     def close(self) -> None:
         """Return when what runs has ended. Idempotent."""
@@ -57,8 +72,9 @@ class _Runner:
             if self._thread is not None:
                 if not self._stop.done():
                     self._stop.set_result(None)
-                self._thread.join()
-                self._thread = None
+                self._stopped.wait()
+                self._thread.join(LOOP_END_S)
+                self._thread, self.hangs = None, self._thread.is_alive()
 
 
 class ThreadedApplication(Application):
@@ -113,5 +129,10 @@ class ThreadedApplication(Application):
         check(self._settings())
         names = [name for name in self._names if name not in self._excluded]
         sys.stderr.write(f"tenure: working on {', '.join(names)}\n")
-        serve(self._runners.get())
+        serve(runner := self._runners.get())
+        if runner.hangs:
+            sys.stderr.write("tenure: exiting without waiting for calls that timed out or were cancelled\n")
+            logging.shutdown()
+            sys.stdout.flush()
+            os._exit(0)
         return 0

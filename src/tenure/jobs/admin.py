@@ -172,7 +172,7 @@ class AsyncJobs:
             await storage.apply(run, states.retried(run))
             return
         # Until a worker has applied a resolution, repeating it is harmless, and contradicting it is reported as such.
-        undecided = run.state in ("in_doubt", "failed") or await storage.is_resolved(run)
+        undecided = run.state in ("in_doubt", "failed") or await storage.resolutions(run)
         if (call := status.open_call(run)) is None or not undecided:
             raise UsageError(f"run {id!r} of {name!r} is {run.state}, not in doubt", "look at it again")
         if step not in (None, call.step):

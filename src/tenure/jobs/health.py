@@ -29,6 +29,8 @@ RETRYING_S: Final = 60.0
 LONG_FACTOR: Final = 3
 LONG_LEAST_S: Final = 60.0
 LONG_WITHOUT_HISTORY_S: Final = 15 * 60.0
+# Work that waits for a shared resource is late once another job has had it more often than this.
+RIVAL_TURNS: Final = 2
 # A cursor that is further ahead than this was moved by a wrong clock.
 AHEAD_S: Final = 60.0
 
@@ -134,7 +136,7 @@ def _ready_since(job: JobStatus, run: StoredRun) -> float:
 
 
 def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.about.owner is not None:
+    if job.about.owner is not None or job.saturated:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
     able = newest if newest >= job.control.below else 0
@@ -154,14 +156,22 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("no_worker", min(since, now), f"{reason}, so its schedule is not followed.")
 
 
+def _free_since(job: JobStatus, since: float) -> float:
+    """Work may wait in line for its resources, while each other job takes its turn. If one of those hangs, it is reported itself."""
+    turns = [[each for each in times if each[1] > since][:RIVAL_TURNS] for times in job.rivals]
+    for began, ended in sorted(each for times in turns for each in times):
+        if began <= since + LATE_S:
+            since = max(since, ended)
+    return since
+
+
 def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
         message = f"A worker whose clock was ahead has run it for {run_id(job.cursor.last_ms)}, so it does not run before then."
         yield Diagnosis("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
 
     def is_late(since: float, patience_s: float) -> bool:
-        # Work may wait for the run that had the job's resources at the time. If that one hangs, it is reported itself.
-        return now - since > patience_s and not any(began <= since + LATE_S for began in job.resources_taken_at)
+        return now - _free_since(job, since) > patience_s
 
     progress = [*(run.ended for run in job.history.runs), *(run.updated for run in job.open if run.owner is not None)]
     advancing = now - max(progress, default=0.0) <= LATE_S
@@ -175,7 +185,7 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         message = f"{_runs(late, 'is ready', 'are ready')}, but {why}. The oldest has waited for {now - since:.0f} s."
         yield Diagnosis("overdue", since, message, len(late), late[0])
     # The next run cannot begin before the current one has ended, and that may usually take a while.
-    running = any(run.owner is not None for run in job.open)
+    running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
     patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * (longest_run_s(job) or 0.0) if running else 0.0)
     resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
     if job.next_ms is not None and is_late(max(job.next_ms, resumed_ms) / 1000, patience_s):

@@ -6,12 +6,12 @@ Each event is a function that returns a ``Transition``. ``JobStorage.apply`` app
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
-from tenure.jobs.records import Failure, Owner, State, StoredRun, Summary, Work, error_text
+from tenure.jobs.records import Failure, Owner, Resolution, State, StoredRun, Summary, Work, error_text
 from tenure.jobs.values import Item, item_text
 
 Event = Literal[
@@ -57,10 +57,7 @@ KEY_TRUSTED: Final = 0.9
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
-WORKER_LOST: Final = (
-    "its worker died or lost its lease. If the process is still alive, a call may have blocked it for longer than "
-    "lease_time, as C code that holds the GIL does: raise lease_time, or make that call in a subprocess"
-)
+WORKER_LOST: Final = "its worker died or lost its lease (if C code blocked it by holding the GIL, raise lease_time)"
 
 
 class RetryPolicy(NamedTuple):
@@ -114,6 +111,11 @@ def is_exhausted(run: StoredRun, retry: RetryPolicy) -> bool:
 
 def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
     return abs(now - sent) < key_ttl * KEY_TRUSTED
+
+
+def is_slowed_down(run: StoredRun) -> bool:
+    """Whether a half-finished loop is only waiting for its service, so that it still counts as in progress."""
+    return run.state == "waiting" and run.parent is None and (run.misses > 0 or run.current.item is not None)
 
 
 def position(run: StoredRun) -> Item | None:
@@ -220,9 +222,16 @@ def _not_counted(run: StoredRun) -> int:
 # What anybody may do to a run that has no live owner.
 
 
-def resolved(run: StoredRun) -> Transition:
-    """The outcome of an open call has become known."""
-    return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
+def resolved(run: StoredRun, resolutions: Sequence[Resolution]) -> Transition | None:
+    """The outcome of an open call has become known. None: that is no reason to wake the run.
+
+    A worker that reports a failed call only ends a doubt. Its attempt still counts, and the backoff still applies.
+    """
+    if any(each.done or each.by != "worker" for each in resolutions):
+        return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
+    if resolutions and run.state == "in_doubt":
+        return Transition("resolved", "ready", run.current.attempts, run.error)
+    return None
 
 
 def retried(run: StoredRun, version: int | None = None) -> Transition:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -183,7 +184,7 @@ class JobStatus:
     Attributes:
         open: oldest first. A run whose worker has died is shown as ready.
         saturated: the live workers that no longer serve it, because too many of its calls hang.
-        resources_taken_at: when the running runs of other jobs began that share a resource with this one.
+        rivals: for each other job that shares a resource with this one, when its recent attempts began and ended, oldest first.
         outbox: how many of its submissions are in the outbox, and when the oldest was written.
         unreadable: why some of its records are missing here.
     """
@@ -196,7 +197,7 @@ class JobStatus:
     workers: list[WorkerRecord] = field(default_factory=list)
     saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
-    resources_taken_at: list[float] = field(default_factory=list)
+    rivals: list[list[tuple[float, float]]] = field(default_factory=list)
     outbox: tuple[int, float] | None = None
     unreadable: str | None = None
 
@@ -261,10 +262,13 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
             if job.about.resources
             else []
         )
-        job.resources_taken_at = [
-            run.attempt_began or 0.0 for each in rivals for run in each.open if run.owner is not None
-        ]
+        job.rivals = [_busy_times(each) for each in rivals]
     return sorted(jobs.values(), key=lambda job: job.name)
+
+
+def _busy_times(job: JobStatus) -> list[tuple[float, float]]:
+    running = [(run.attempt_began or 0.0, math.inf) for run in job.open if run.owner is not None]
+    return sorted([*running, *((run.ended - (run.took or 0.0), run.ended) for run in job.history.runs)])
 
 
 async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:

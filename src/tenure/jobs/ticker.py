@@ -218,6 +218,8 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
     if previous is not None and previous.finished:
         # Its worker may have died before it could add the run to the history.
         storage.note_for_history(previous)
+    elif previous is not None and states.is_slowed_down(previous):
+        return Disposition("not_now")
     elif previous is not None and previous.state in ("ready", "running"):
         refusal = await why_not(job, worker, previous)
         if refusal is None and previous.wake_at is None:

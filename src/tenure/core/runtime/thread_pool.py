@@ -8,11 +8,12 @@ alive. It does not wait for these.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import logging
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +103,33 @@ class ThreadPool:
             for thread in threads:
                 thread.join()
         return ended
+
+
+class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
+    """A default executor for an event loop, in which calls that hang delay neither other calls nor the exit.
+
+    asyncio accepts only a subclass of ``ThreadPoolExecutor``.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self._pool = ThreadPool(name)
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[Any]:
+        future: concurrent.futures.Future[Any] = concurrent.futures.Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        self._pool.submit(run)
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._pool.close(1.0 if wait else 0.0)
 
 
 async def run_in_pool(workers: ThreadPool, job: Job) -> bool:

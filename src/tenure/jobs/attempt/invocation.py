@@ -192,11 +192,12 @@ class Invocation:
 
     # On any thread.
 
-    def time_left(self) -> float:
+    def age(self) -> float:
         """Both clocks count, so that a test can also cause a timeout by moving the coordinator's."""
-        if self._timeout is None:
-            return math.inf
-        return self._timeout - max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
+        return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
+
+    def time_left(self) -> float:
+        return math.inf if self._timeout is None else self._timeout - self.age()
 
     def expire_if_overdue(self) -> None:
         if self.time_left() <= 0 and not self.withdrawn:

@@ -30,7 +30,7 @@ from tenure.jobs.values import Item, as_item, item_text
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-# A loop that holds the job's resources lets the items that it has split off take a turn this often.
+# A loop that holds the job's resources lets split-off items take a turn this often, if any are due.
 YIELD_AFTER_S: Final = 15.0
 # The record of a loop may be this many items behind its worker.
 UNRECORDED_ITEMS: Final = 2
@@ -99,7 +99,7 @@ class Loop:
 
     def __init__(self, supervisor: AttemptSupervisor, lost: str | None, took_over: bool) -> None:
         self._supervisor, self._claim, self._clock = supervisor, supervisor.claim, supervisor.lanes.clock
-        self._run, self._job, self._storage = run, job, storage = self._claim.run, self._claim.job, self._claim.storage
+        self._run, self._job, self._storage = run, job, _ = self._claim.run, self._claim.job, self._claim.storage
         self._lost, self._last_error = lost, run.error or states.WORKER_LOST
         self._leftovers = deque(work for work in run.work if work.item is not None)
         self._first = bool(self._leftovers)
@@ -112,7 +112,7 @@ class Loop:
         slowly = not took_over and bool(run.misses or self._leftovers)
         self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slowly=slowly)
         self._room = _Room(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
-        self._began = storage.monotonic()
+        self._look_at, self._yielding = math.inf, False
         self._ending: EndAttempt | ClaimLost | None = None
 
     async def run(self) -> EndAttempt | None:
@@ -164,6 +164,8 @@ class Loop:
                 return min(wait_s, WAIT_SLICE_S)
             elif self._leftovers:
                 self._resume(self._leftovers.popleft())
+            elif await self._yields():
+                return WAIT_SLICE_S
             else:
                 self._begin(self._checked(self._page.popleft()))
         return math.inf
@@ -177,12 +179,29 @@ class Loop:
             return not self._room.is_full()
 
     async def _stop_if_asked(self) -> None:
-        run, job, storage = self._run, self._job, self._storage
+        run, job = self._run, self._job
         if job.stopping.is_set() or job.abandoned.is_full or await self._claim.is_paused():
             raise EndAttempt(states.handed_back(run))
-        if job.resources and run.items_split and storage.monotonic() - self._began > YIELD_AFTER_S:
-            raise EndAttempt(states.handed_back(run, behind=storage.now()))
         self._claim.check()
+
+    async def _yields(self) -> bool:
+        """Give up the resources for split-off items that are due. Returns True while it waits for the items in progress.
+
+        It is called right before an item would begin, and not before the attempt's first one, so each attempt makes progress and keeps
+        to the rate.
+        """
+        run, running, now = self._run, self._supervisor.running, self._storage.monotonic()
+        if not self._job.resources:
+            return False
+        if now >= self._look_at:
+            self._look_at = math.inf
+            with contextlib.suppress(CoordinationError):
+                self._yielding = await self._storage.has_due_item(run.job, self._job.version)
+        self._look_at = min(self._look_at, now + YIELD_AFTER_S)
+        if self._yielding and not running:
+            raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
+        # Waiting for a slow item would hold up all the others.
+        return self._yielding and all(each.age() < YIELD_AFTER_S for each in running)
 
     async def _fetch_page(self) -> None:
         run = self._run

@@ -55,9 +55,9 @@ def key_of(run: StoredRun, step: str, new_keys: int) -> str:
 
 
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
-    """Apply the resolutions of the open step's calls in memory, and return whether there were any.
+    """Apply the resolutions of the open step's calls in memory. ``default`` is recorded for the calls that have none.
 
-    ``default`` is recorded for the calls that have none.
+    Returns whether the run gets another attempt because of them, which it does not if a worker has only reported a failed call.
     """
     run, storage = invocation.run, invocation.storage
     if (found := run.current.open_step()) is None:
@@ -82,7 +82,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     if not unknown and default is not None and default.new_key:
         step.new_keys += 1
         step.key = key_of(run, name, step.new_keys)
-    return settled
+    return settled and default is not None
 
 
 class StepRequest(NamedTuple):

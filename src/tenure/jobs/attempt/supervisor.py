@@ -25,6 +25,8 @@ CANCEL_GRACE_S: Final = 0.5
 # A notification of ``cancel`` can get lost, so a run that writes nothing is read again. This is the shortest interval.
 CANCEL_POLL_S: Final = 2.0
 WAIT_MAX_S: Final = 1.0
+# A worker that is shutting down says what it is waiting for after the first time, and repeats that after the second.
+STOPPING_LOG_S: Final = (2.0, 60.0)
 ON_ERROR_TIMEOUT_S: Final = 60.0
 
 
@@ -48,7 +50,7 @@ class AttemptSupervisor:
             self.lanes, self.width = InlineLanes(around), 1
         else:
             self.lanes = ThreadLanes(name, around)
-        self._give_up_at = math.inf
+        self._give_up_at = self._log_at = math.inf
         self._writes, self._heard_at = claim.writes, self.lanes.clock()
         claim.on_cancelled = self.lanes.wake
 
@@ -122,6 +124,7 @@ class AttemptSupervisor:
             if now >= until:
                 return None
             await lanes.wait(min(max(left_s, 0.0), WAIT_MAX_S))
+            self._log_if_stopping()
             await self._poll_for_cancel()
 
     async def _collect(self, invocation: Invocation) -> Invocation:
@@ -154,6 +157,17 @@ class AttemptSupervisor:
                 len(job.abandoned),
                 extra=log_fields(invocation.observation.call),
             )
+
+    def _log_if_stopping(self) -> None:
+        claim, now = self.claim, self.lanes.clock()
+        if claim.job.stopping.is_set() and now >= self._log_at:
+            self._log_at = now + STOPPING_LOG_S[1]
+            log.warning(
+                "job.delays_shutdown name=%s id=%s hint=waiting for its function to return; 'tenure jobs cancel' gives it up",
+                claim.job.name, claim.run.id, extra=log_fields(call_of(claim.run, claim.run.current)),
+            )  # fmt: skip
+        elif claim.job.stopping.is_set() and self._log_at == math.inf:
+            self._log_at = now + STOPPING_LOG_S[0]
 
     async def _poll_for_cancel(self) -> None:
         claim, now = self.claim, self.lanes.clock()

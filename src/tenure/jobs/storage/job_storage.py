@@ -300,6 +300,13 @@ class JobStorage(Access):
         """The queue of one job or of all, page by page. Each page comes with whether it is the last."""
         return self._entries(f"{keys.QUEUE}{job}/" if job else keys.QUEUE)
 
+    async def has_due_item(self, job: str, version: int) -> bool:
+        """Whether the first page of a job's queue has a split-off item that this version of the job may begin now."""
+        async for entries, _ in self.queue(job):
+            runs = [each.run for each in entries if each.run.parent is not None and each.run.version <= version]
+            return any((run.wake_at or 0.0) <= self.now() for run in runs)
+        return False
+
     def later(self) -> AsyncIterator[tuple[list[Entry], bool]]:
         return self._entries(keys.LATER)
 
@@ -313,14 +320,19 @@ class JobStorage(Access):
         own = f"{job}/" if job else ""
         # A run moves into or out of the queue at any moment. Listing the queue first and last finds it in either case.
         prefixes = (keys.QUEUE + own, keys.LATER, keys.PARKED + own, keys.QUEUE + own)
-        found = {each.key: each for at in prefixes async for page, _ in self._entries(at, problems) for each in page}
-        return [each for each in found.values() if job in ("", each.run.job)]
+        found = {
+            each.key: each for at in prefixes async for page, _ in self._entries(at, problems, job) for each in page
+        }
+        return list(found.values())
 
-    async def _entries(self, prefix: str, problems: Problems | None = None) -> AsyncIterator[tuple[list[Entry], bool]]:
+    async def _entries(
+        self, prefix: str, problems: Problems | None = None, job: str = ""
+    ) -> AsyncIterator[tuple[list[Entry], bool]]:
         async for page, last in self._raw_pages(prefix):
             unreadable: Problems = []
+            own = [each for each in page if not job or getattr(EntryKey.of(each[0]), "job", "") == job]
             entries = []
-            for key, entry in readable(Entry, page, unreadable).items():
+            for key, entry in readable(Entry, own, unreadable).items():
                 if (parts := EntryKey.of(key)) is not None and entry.run.id:
                     entry.key = entry.run.entry = key
                     entry.run.job = parts.job
@@ -383,19 +395,20 @@ class JobStorage(Access):
                 return first
         return resolution
 
-    async def is_resolved(self, run: StoredRun) -> bool:
-        """Whether a resolution is waiting to be applied to this run."""
+    async def resolutions(self, run: StoredRun) -> list[Resolution]:
+        """The resolutions that are waiting to be applied to this run."""
         steps = run.current.steps.values()
-        return any([await self.resolution(run, step.key, each.token) for step in steps for each in step.intents])
+        found = [await self.resolution(run, step.key, each.token) for step in steps for each in step.intents]
+        return [each for each in found if each is not None]
 
     async def wake_if_resolved(self, job: str, id: str) -> None:
         """Make a run ready if a resolution is waiting for it. If it has an owner, the owner checks after its attempt."""
         while (run := await self.load(job, slot(id))) is not None:
             idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
-            if not idle or not await self.is_resolved(run):
+            if not idle or (transition := states.resolved(run, await self.resolutions(run))) is None:
                 return
             with contextlib.suppress(VersionConflictError):
-                await self.apply(run, states.resolved(run))
+                await self.apply(run, transition)
                 return
 
     async def expire_resolutions(self, job: str, before: float, open_instances: set[str]) -> None:

@@ -77,10 +77,13 @@ async def _insert(storage: JobStorage, run: StoredRun, database: Database) -> bo
     outbox = storage.backend.outbox
     if outbox is None or not await reaches_store(storage, database):
         return False
-    # ASCII passes through any client encoding.
-    value = json.dumps(json.loads(encode(run)), separators=(",", ":"))
-    await database.execute(*outbox.insertion(run.job, value, str(Message("outbox", run.job))))
+    await database.execute(*outbox.insertion(run.job, _as_text(run), str(Message("outbox", run.job))))
     return True
+
+
+def _as_text(run: StoredRun) -> str:
+    """ASCII passes through any client encoding."""
+    return json.dumps(json.loads(encode(run)), separators=(",", ":"))
 
 
 class _Deferred:
@@ -101,6 +104,28 @@ async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: Djang
         return await add(storage, run)
     await database.call(lambda connection: connection.on_commit(_Deferred(storage, run, add)))
     return True
+
+
+async def take_deferred(storage: JobStorage, database: Database) -> list[list[str]]:
+    """Take the submissions that wait for this transaction's commit away from Django, so that a step can store them in its row."""
+
+    def take(connection: Any) -> list[list[str]]:
+        callbacks = [entry[1] for entry in connection.run_on_commit]
+        found = [each for each in callbacks if isinstance(each, _Deferred) and not each.called]
+        own = [each for each in found if each._storage.backend is storage.backend]
+        for each in own:
+            each.called = True
+        return [[each._run.job, _as_text(each._run)] for each in own]
+
+    return await database.call(take) if isinstance(database, DjangoDatabase) else []
+
+
+async def submit_stored(storage: JobStorage, submissions: list[list[str]]) -> None:
+    """Create the runs that ``take_deferred`` has returned. Repeating that is harmless."""
+    for job, text in submissions:
+        run = decode(StoredRun, "a row of tenure_steps", text.encode())
+        run.job = job
+        await storage.create(run)
 
 
 def submit_deferred_in_test() -> bool:

@@ -19,6 +19,7 @@ from tenure.jobs.errors import NonRetryableError
 from tenure.jobs.records import Resolution, describe
 from tenure.jobs.storage import slot
 from tenure.jobs.transactions.databases import Database, DjangoDatabase, error_codes, is_in_test_case
+from tenure.jobs.transactions.outbox import submit_stored, take_deferred
 from tenure.jobs.transactions.uncommitted import uncommitted
 
 log = logging.getLogger(__name__)
@@ -58,8 +59,11 @@ _PENDING: Final = "pending "
 IDLE_S: Final = 60.0
 IDLE_MAX_MS: Final = 2**31 - 1
 TIDY_ROWS: Final = 20
+# After a serialization failure or a deadlock, the transaction is repeated after about so many seconds, before the attempt fails.
+CONFLICT_PAUSES_S: Final = (0.005, 0.02, 0.08)
 
 _NO_TABLE: Final = frozenset(("42P01", 1146))
+_CONFLICTS: Final = frozenset(("40001", "40P01", 1213))
 _NO_SAVEPOINT: Final = frozenset(("3B001", "25P01", 1305))
 # What SQLite says afterwards, and how psycopg and Django refuse a commit or a rollback.
 _ENDED_BY_USER: Final = ("no such savepoint", "forbidden within a Transaction", "forbidden when an 'atomic' block")
@@ -109,21 +113,36 @@ class StepTransaction:
         return None
 
     async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
+        pauses_s = list(CONFLICT_PAUSES_S)
+        while True:
+            try:
+                found = json.loads(await self._commit(do))
+                break
+            except Exception as error:
+                if not pauses_s or not error_codes(error) & _CONFLICTS:
+                    raise
+            await self._storage.sleep(pauses_s.pop(0) * 2 * self._storage.random())
+        await submit_stored(self._storage, found.get("submitted", []))
+        return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
+
+    async def _commit(self, do: Callable[[], Awaitable[Resolution]]) -> str:
+        """Returns the content of the step's row."""
         database, invocation = self._database, self._invocation
         async with database.transaction():
             if database.dialect == "postgresql":
                 await self._displace_predecessor()
-            if (stored := await self._lock_row()) is not None:
-                found = json.loads(stored)
-                return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
-            # The wait for the row may have been long.
-            invocation.check()
-            done = await self._call(do)
-            stored = json.dumps({} if done.result_missing else {"result": done.result}, separators=(",", ":"))
-            await database.execute(f"UPDATE tenure_steps SET result = ? {_ROW}", stored, *self._row)
-            invocation.expire_if_overdue()
-            invocation.check()
-        return done
+            if (stored := await self._lock_row()) is None:
+                # The wait for the row may have been long.
+                invocation.check()
+                done = await self._call(do)
+                content = {} if done.result_missing else {"result": done.result}
+                if submitted := await take_deferred(self._storage, database):
+                    content["submitted"] = submitted
+                stored = json.dumps(content, separators=(",", ":"))
+                await database.execute(f"UPDATE tenure_steps SET result = ? {_ROW}", stored, *self._row)
+                invocation.expire_if_overdue()
+                invocation.check()
+        return stored
 
     def _limit_idle(self) -> str:
         """SQL that frees the user's rows from a frozen worker even if no successor comes, or may not terminate it."""

@@ -33,6 +33,8 @@ PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 # A listing does not go on to runs that are due later than this.
 LOOK_AHEAD_S: Final = 30.0
+# After a scheduled run, queued runs may go before the next one for as long as it took, but at most this long.
+TURN_MAX_S: Final = 15.0
 COMPLAIN_EVERY_S: Final = 10.0
 
 
@@ -95,6 +97,7 @@ class Served:
         self._tick_at = math.inf if job.plan is None else 0.0
         self._tick_pause_s = 0.0
         self._ticked_last = False
+        self._tick_began = self._runs_until = 0.0
         # A due time keeps its turn until it gets the job's name. Otherwise the queued runs of several workers could starve it.
         self._tick_blocked = False
         self._waiting_since_ms = 0
@@ -186,7 +189,12 @@ class Served:
     def _start_one(self, worker: Worker) -> bool:
         """Ticks and queued runs take turns, so neither can starve the other."""
         ticks = self._tick_at <= self.host.storage.earliest()
-        run = None if self._tick_blocked or (ticks and not self._ticked_last) else self._take()
+        now = self.host.storage.monotonic()
+        run = (
+            None
+            if self._tick_blocked or (ticks and not self._ticked_last and now >= self._runs_until)
+            else self._take()
+        )
         if run is not None:
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
             self._execute(
@@ -194,7 +202,7 @@ class Served:
                 lambda found: self._worked(run, found),
             )
         elif ticks:
-            self._tick_at, since_ms = math.inf, self._waiting_since_ms
+            self._tick_at, self._tick_began, since_ms = math.inf, now, self._waiting_since_ms
             self._execute(lambda: tick(self.job, worker, since_ms), self._ticked)
         self._ticked_last = run is None and (ticks or self._ticked_last)
         return run is not None or ticks
@@ -258,6 +266,8 @@ class Served:
         assert plan is not None
         now = storage.earliest()
         self._tick_blocked = result is not None and result.outcome.kind == "blocked"
+        if result is not None and result.outcome.kind == "attempted":
+            self._runs_until = (ended := storage.monotonic()) + min(ended - self._tick_began, TURN_MAX_S)
         if result is None or result.outcome.kind in ("attempted", "blocked"):
             self._waiting_since_ms = ms_of(now)
         if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):

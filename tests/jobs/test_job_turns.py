@@ -1,0 +1,110 @@
+"""How a loop, its split-off items, the next scheduled time and other jobs take turns with the same resources."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import Run
+from tenure.jobs.attempt.loops import YIELD_AFTER_S
+from tenure.jobs.health import LATE_S, findings
+from tenure.jobs.records import Registration, StoredRun
+from tenure.jobs.status import JobStatus
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, QUICK, pages, states
+from tests.support import eventually
+
+pytestmark = pytest.mark.fast
+
+SHARED: dict[str, Any] = {"resources": ["rows"], "lease_time": 3600}
+
+
+def test_loop_with_slow_pages_makes_progress_although_an_item_is_always_due(tenure_fake: FakeCoordinator) -> None:
+    done: list[int] = []
+
+    def slow_page(run: Run, after: int | None) -> list[int]:
+        tenure_fake.clock.advance(YIELD_AFTER_S + 1)
+        return pages(range(6))(run, after)
+
+    job = tenure.job(tenure_fake, "job", each=slow_page, **SHARED, **QUICK)(lambda run, item: done.append(6 // item))
+    assert ([job.run("a").state for _ in range(3)], len(done)) == (["ready", "ready", "done"], 5)
+
+
+@pytest.mark.parametrize(("backoff", "state"), [(0, "ready"), (DAY, "done")])
+def test_loop_yields_only_to_an_item_that_is_due_even_if_it_is_another_loops(
+    tenure_fake: FakeCoordinator, backoff: int, state: str
+) -> None:
+    @tenure.job(tenure_fake, "job", each=pages(range(3)), backoff=(backoff, backoff), **SHARED)
+    def job(run: Run, item: int) -> None:
+        if run.id == "first":
+            raise OSError
+        tenure_fake.clock.advance(YIELD_AFTER_S)
+
+    assert [job.run(id).state for id in ("first", "second")] == ["done", state]
+
+
+def test_loop_does_not_wait_for_a_slow_item_in_order_to_yield(tenure_fake: FakeCoordinator) -> None:
+    last_done = threading.Event()
+
+    @tenure.job(tenure_fake, "job", each=pages(range(6), 6), item_concurrency=2, **SHARED, **QUICK)
+    def job(run: Run, item: int) -> None:
+        if item == 0:
+            assert last_done.wait(60)
+        elif item == 1:
+            raise OSError
+        elif item == 5:
+            last_done.set()
+        else:
+            tenure_fake.clock.advance(YIELD_AFTER_S)
+
+    assert (job.run("a").state, list(states(tenure_fake))) == ("done", ["a:1"])
+
+
+def test_loop_that_was_asked_to_wait_keeps_later_times_from_piling_up(tenure_fake: FakeCoordinator) -> None:
+    calls: list[tuple[str, int]] = []
+
+    @tenure.job(tenure_fake, "job", every=10, each=pages(range(3)))
+    def job(run: Run, item: int) -> None:
+        if run.attempt == 1:
+            raise tenure.NotDone(retry_after=11)
+        calls.append((run.id, item))
+
+    with JobDriver(job) as driver:
+        driver.advance(100)
+    assert (calls == sorted(calls), len(calls) >= 6, len(states(tenure_fake)) <= 1) == (True, True, True)
+
+
+def test_queued_runs_share_the_time_with_a_schedule_that_is_always_due(tenure_fake: FakeCoordinator) -> None:
+    order: list[str] = []
+
+    @tenure.job(tenure_fake, "job", every=1, lease_time=3600)
+    def job(run: Run) -> None:
+        if run.due is not None and not order:
+            for id in "abcde":
+                job.submit(id)
+            tenure_fake.clock.advance(6)
+        order.append("tick" if run.due else "queued")
+
+    with job:
+        eventually(lambda: tenure_fake.jobs.state("job").workers, 20)
+        tenure_fake.clock.advance(1)
+        eventually(lambda: len(order) >= 7, 20)
+    assert order[:7] == ["tick", *["queued"] * 5, "tick"]
+
+
+@pytest.mark.parametrize(
+    ("rivals", "late"),
+    [
+        ([[(0, 100)], [(101, math.inf)]], False),
+        ([[(0, 100)], [(101 + LATE_S, math.inf)]], True),
+        ([[(0, 50), (50, 100), (100, math.inf)]], True),
+    ],
+    ids=["in line", "the resource was free", "starved"],
+)
+def test_waiting_while_other_jobs_take_their_turns_is_no_problem(rivals: Any, late: bool) -> None:
+    job = JobStatus(Registration("job", "job"), open=[StoredRun("a", "a", 1.0, 1, updated=1.0)], rivals=rivals)
+    assert ("overdue" in [each.kind for each in findings(job, 200.0)]) == late
