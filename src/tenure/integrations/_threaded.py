@@ -74,7 +74,7 @@ class _Runner:
                     self._stop.set_result(None)
                 self._stopped.wait()
                 self._thread.join(LOOP_END_S)
-                self._thread, self.hangs = None, self._thread.is_alive()
+                self.hangs, self._thread = self._thread.is_alive(), None
 
 
 class ThreadedApplication(Application):
