@@ -16,6 +16,7 @@ ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
 ITEM_CONCURRENCY = 16
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=30) as shop:
