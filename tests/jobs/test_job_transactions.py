@@ -531,6 +531,15 @@ def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordi
     assert at - timedelta(seconds=5) <= (runs["delay"].due or at) <= at + timedelta(hours=1)
 
 
+def test_error_about_a_missing_run_mentions_the_outbox(shop: Shop, store: tenure.Coordinator) -> None:
+    submit(shop, crediting(shop, store), "a")
+    for command in (store.jobs.run, store.jobs.cancel):
+        with pytest.raises(tenure.UsageError, match="may still be in the outbox"):
+            command("job", "a")
+        with pytest.raises(tenure.UsageError, match="never submitted"):
+            command("other", "a")
+
+
 def test_rows_that_nobody_takes_are_a_problem_and_hold_up_no_others(
     shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,7 +80,7 @@ class AsyncJobs:
         """One run of a job, open or finished. Raises UsageError if there is no such run."""
         found = await status.read_run(self._storage, job_name(name), id_text(id))
         if found is None:
-            raise UsageError(f"job {name!r} has no run {id!r}", "it was never submitted, or its retention has passed")
+            raise UsageError(f"job {name!r} has no run {id!r}", await self._why_missing(name))
         return found
 
     async def runs(self, name: str | None = None, *, state: State | None = None) -> Iterator[RunState]:
@@ -377,9 +377,15 @@ class AsyncJobs:
             await storage.refresh_controls()
             run = await storage.load(job_name(name), slot(id))
         if run is None or run.finished:
-            hint = "it was never submitted, or has finished" if run is None else f"it is {run.state}"
+            hint = await self._why_missing(name, "it has finished") if run is None else f"it is {run.state}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run
+
+    async def _why_missing(self, name: str, otherwise: str = "its retention has passed") -> str:
+        outbox = self._storage.backend.outbox
+        if outbox is not None and name in await self._storage.ask_outbox(outbox.backlog):
+            return "it may still be in the outbox, where submissions of this job are waiting until a worker runs"
+        return f"it was never submitted, or {otherwise}"
 
 
 def _step_without_result(run: StoredRun, name: str | None) -> Step | None:
