@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -156,7 +157,7 @@ def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path,
             eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
         assert "--force" in jobs("run billing", 2, url)
         assert not coordinator.jobs.state("billing").requested
-        jobs("run billing --force", 0, url)
+        assert jobs("run billing --force", 0, url).startswith("a run of billing was requested, but it waits until")
         assert coordinator.jobs.state("billing").requested
 
 
@@ -237,4 +238,43 @@ def test_composite_item_is_shown_as_json(tenure_coordinator: tenure.Coordinator,
     job = tenure.job(tenure_coordinator, "cli-items", each=lambda run, after: [(key, 1 // (not after))], max_attempts=1)
     assert job(lambda run, item: None).run("a").state == "failed"
     assert f'["{key}",1]' in jobs("list cli-items", 1)
-    assert jobs("show cli-items a --json")["after"] == [str(key), 1]
+    shown = jobs("show cli-items a --json")
+    assert (shown["after"], shown["items"], shown["items_in_progress"]) == ([str(key), 1], 1, [])
+    for line in ("list", "list cli-items"):
+        assert re.search(rf' 1 +\["{key}",1]', jobs(line, 1)), "the count of items comes before the cursor"
+
+
+def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp_path: Path, jobs: Command) -> None:
+    url, divisors = f"sqlite:///{tmp_path}/schedule.db", [1, 0]
+    with tenure.connect(url) as coordinator:
+
+        def run_until(outcome: str) -> None:
+            coordinator.jobs.run_now("report")
+            eventually(lambda: outcome in [run.outcome for run in coordinator.jobs.state("report").runs], 60)
+
+        with tenure.scheduled(coordinator, "report", cron="@yearly")(lambda due: 1 / divisors.pop()):
+            run_until("failed")
+        assert "ZeroDivisionError" in jobs("list", 1, url).splitlines()[1]
+        with tenure.scheduled(coordinator, "report", cron="@yearly")(lambda due: 1 / divisors.pop()):
+            run_until("completed")
+        assert "ZeroDivisionError" not in jobs("list", 1, url)
+        assert "ZeroDivisionError" in str(coordinator.jobs.state("report").error)
+
+
+def test_list_says_how_many_split_off_items_are_still_open(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/split.db"
+    with tenure.connect(url) as coordinator:
+        declare = tenure.job(coordinator, "billing", cron="@yearly", each=pages([1, 2]), max_attempts=1)
+        with declare(lambda run, item: 1 / 0):
+            coordinator.jobs.run_now("billing")
+            eventually(lambda: [run.outcome for run in coordinator.jobs.state("billing").runs] == ["completed"], 60)
+        for run, still_open in zip(coordinator.jobs.runs("billing"), (2, 1), strict=True):
+            assert f"completed, 2 split off ({still_open} still open)" in jobs("list", 1, url)
+            coordinator.jobs.cancel("billing", run.id)
+        assert "completed, 2 split off (none still open)" in jobs("show billing", 0, url)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(("ending", "printed"), [("", "."), (".", "."), ("?", "?")])
+def test_hint_follows_a_single_punctuation_mark(ending: str, printed: str) -> None:
+    assert str(tenure.Unavailable(f"no answer{ending}", "try again")) == f"no answer{printed} try again"

@@ -115,6 +115,7 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
             run.state + " (suspect)" * bool(run.suspect_since),
             run.version,
             run.attempts,
+            run.items or None,
             _item(run.after),
             moment(run.due),
             run.error,
@@ -122,7 +123,7 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
         for run in runs[:limit]
     ]
     more = f"... and {len(runs) - len(rows)} more. 'tenure jobs list JOB' lists them all.\n" * (len(rows) < len(runs))
-    return table(("job", "run", "state", "version", "attempts", "after", "due", "error"), rows) + more
+    return table(("job", "run", "state", "version", "attempts", "items", "after", "due", "error"), rows) + more
 
 
 def _item(item: Item | None) -> int | str | None:
@@ -140,20 +141,38 @@ def _problems_table(problems: Sequence[Problem]) -> str:
 
 
 def _jobs_table(jobs: Sequence[JobState]) -> str:
-    head = ("job", "kind", "schedule", "next", "last", "workers", "open", "after", "error")
+    head = ("job", "kind", "schedule", "next", "last", "workers", "open", "items", "after", "error")
     return table(head, [_job_row(job) for job in jobs])
 
 
 def _job_row(job: JobState) -> tuple[object, ...]:
     last = f"{moment(job.runs[0].due)} {_outcome(job.runs[0])}" if job.runs else None
     counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
-    after = next((run.after for run in job.open if run.after is not None), None)
+    progress = next(((run.items, _item(run.after)) for run in job.open if run.after is not None), (None, None))
     next_run = "paused" if job.paused else moment(job.next_run)
-    return job.name, job.kind, job.times, next_run, last, len(job.workers) or None, counts, _item(after), job.error
+    return (
+        job.name,
+        job.kind,
+        job.times,
+        next_run,
+        last,
+        len(job.workers) or None,
+        counts,
+        *progress,
+        _current_error(job),
+    )
+
+
+def _current_error(job: JobState) -> str | None:
+    """``JobState.error``, unless it is about a scheduled run and a later one has succeeded."""
+    latest = next((run.outcome for run in job.runs if run.outcome in ("completed", "sent", "failed")), "failed")
+    return job.error if latest == "failed" or any(run.error for run in job.open) else None
 
 
 def _outcome(run: ScheduledRun) -> str:
-    return f"{run.outcome}, {run.items_split} split off" if run.items_split else run.outcome
+    if not run.items_split:
+        return run.outcome
+    return f"{run.outcome}, {run.items_split} split off ({run.items_open or 'none'} still open)"
 
 
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
@@ -163,13 +182,15 @@ def _history_row(run: ScheduledRun) -> tuple[object, ...]:
 
 def _describe_job(job: JobState) -> str:
     paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "not paused"
-    lines = [f"{job.name} is {paused}{', and a run is requested' if job.requested else ''}"]
+    lines = [f"{job.name} is {paused}"]
+    if job.requested:
+        lines.append("an extra run was requested, and has not begun yet")
     if job.times:
         lines.append(f"schedule: {job.times}; next run: {moment(job.next_run)}")
     if job.workers:
         lines.append(f"workers: {', '.join(job.workers)}")
-    if job.error:
-        lines.append(f"last error: {job.error}")
+    if error := _current_error(job):
+        lines.append(f"last error: {error}")
     parts = ["".join(printable(line) + "\n" for line in lines)]
     if job.runs:
         parts.append(table(("for", "began", "took", "outcome", "worker", "token"), [*map(_history_row, job.runs)]))
@@ -244,7 +265,8 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     missing = [name for name, step in record.current.steps.items() if step.result_missing]
     calls = status.open_calls(record) if run.doubt is not None else []
     if args.json:
-        emit_json({**plain(run), **plain({"items": items, "missing_results": missing, "unknown_calls": calls})})
+        details = {"items_in_progress": items, "missing_results": missing, "unknown_calls": calls}
+        emit_json({**plain(run), **plain(details)})
         return 0
     emit(_runs_table([run]))
     if items:
@@ -272,7 +294,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
 # Commands that change something.
 
 
-def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> None:
+def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
     stopped = [run for run in coordinator.jobs.state(args.job).open if run.after is not None and run.state != "running"]
     if stopped and not args.force:
         raise UsageError(
@@ -280,6 +302,14 @@ def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> None:
             "use 'resume' or 'retry' to finish that run, or pass --force",
         )
     coordinator.jobs.run_now(args.job)
+    if args.json:
+        return _show_job(coordinator, args)
+    job = coordinator.jobs.state(args.job)
+    waits = "" if job.workers or job.kind not in ("job", "schedule") else ", but it waits until a worker is running"
+    emit(
+        printable(f"a run of {job.name} was requested{waits}. 'tenure jobs show {job.name}' shows its progress.") + "\n"
+    )
+    return 0
 
 
 def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
@@ -395,7 +425,7 @@ ACTIONS = {
         "Request an extra run of a scheduled job, even during a pause. It repeats all effects with new idempotency keys. "
         "To finish a run that has failed, use 'retry' instead.",
         "run billing",
-        _then_show(_run_now),
+        _run_now,
     ),
     "dismiss": _action(
         "JOB",

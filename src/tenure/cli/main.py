@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure.cli.options import Action, Parser
 from tenure.cli.output import background_stderr, configure_logging
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError, with_hint
 from tenure.core.runtime import logs
 
 EXIT_FAILURE = 1
@@ -128,7 +128,7 @@ def _run(argv: list[str], prog: str) -> int:
 def report_error(error: BaseException, status: int) -> int:
     """Write the error to stderr in one line, and return ``status``. Never raises and never blocks."""
     if isinstance(error, CoordinationError):
-        text = f"{error.detail.removesuffix('.')}. {error.hint}" if error.hint else error.detail
+        text = with_hint(error.detail, error.hint)
     elif isinstance(error, OSError) and error.strerror:
         text = error.strerror if error.filename is None else f"{error.filename}: {error.strerror}"
     else:

@@ -41,6 +41,13 @@ class LossReason(str, Enum):
         return str(self.value)
 
 
+def with_hint(detail: str, hint: str) -> str:
+    """Join both into one message. A driver's message may already end with a punctuation mark."""
+    if not hint:
+        return detail
+    return f"{detail} {hint}" if detail.endswith((".", "?", "!")) else f"{detail}. {hint}"
+
+
 class CoordinationError(Exception):
     """Base of every error of this library.
 
@@ -65,7 +72,7 @@ class CoordinationError(Exception):
             self.applied = applied
         if retryable is not None:
             self.retryable = retryable
-        super().__init__(f"{detail.removesuffix('.')}. {hint}" if hint else detail)
+        super().__init__(with_hint(detail, hint))
 
     def __reduce__(self) -> tuple[object, ...]:
         return (type(self), (self.detail, self.hint), self.__dict__)

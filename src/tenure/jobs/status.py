@@ -73,6 +73,7 @@ class RunState:
         suspect_since: the store may have lost writes about this run from this time on.
         due: when a scheduled or waiting run continues.
         traceback: of its last failed attempt, with files, lines and functions. It stays when a later attempt succeeds.
+        items: how many items its loop has recorded as passed, including those that it has split off.
     """
 
     job: str
@@ -87,6 +88,7 @@ class RunState:
     suspect_since: datetime | None = None
     due: datetime | None = None
     traceback: str | None = None
+    items: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,8 @@ class ScheduledRun:
             run has died, and no other worker has recorded that yet.
         node_id, token: who made its last attempt, and with which token.
         error: why it failed. A job remembers that for its ten most recent failures.
-        items_split: how many items of a finished loop were split off. They may still be open, or have failed.
+        items_split: how many items of a finished loop were split off.
+        items_open: how many of those have not finished yet, including the ones that have failed or are in doubt.
     """
 
     due: datetime
@@ -130,6 +133,7 @@ class ScheduledRun:
     token: int
     error: str | None = None
     items_split: int = 0
+    items_open: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +409,7 @@ def run_state(run: StoredRun) -> RunState:
         None if run.finished or run.suspect_since is None else moment(run.suspect_since),
         moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
         run.traceback,
+        run.items,
     )
 
 
@@ -469,8 +474,10 @@ def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
                 run.token,
                 run.error,
             )
+    open_items = Counter(run.parent for run in job.open)
     for each in job.history.runs:
         if each.due_ms is not None:
             outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
             times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
-            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error, each.items_split)
+            items = (each.items_split, open_items[each.id])
+            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error, *items)
