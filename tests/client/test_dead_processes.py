@@ -181,6 +181,24 @@ def test_refused_process_retries_with_growing_pauses() -> None:
         run(work)
 
 
+@pytest.mark.fast
+@pytest.mark.parametrize(("polls", "warnings"), [(2, 0), (30, 1)])
+def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
+    polls: int, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    running, died = [None, *[77] * polls], list[object]()
+    monkeypatch.setattr(processes, "left_running", lambda mark, origin: running.pop())
+    env = SimpleNamespace(
+        call_later=lambda delay, call, *args: call(*args), on_work_thread=lambda work, then: then(work())
+    )
+    witness: Any = object.__new__(processes.Neighbours)
+    witness._env, witness._closed, witness._died = env, False, died.append
+    witness._look_for_others(SimpleNamespace(process=76, mark=1, origin=None, clients=[b"a"]), processes._RETRY_S)
+    assert died == [[b"a"]]
+    logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == processes.logger.name]
+    assert logged == [("WARNING", "witness.waiting process=76 running=77")] * warnings
+
+
 @pytest.mark.shows("J9")
 def test_crowd_of_neighbours_leaves_descriptors_to_the_program() -> None:
     subprocess.run([sys.executable, "-c", CROWDED], env=environ(), check=True, timeout=60)

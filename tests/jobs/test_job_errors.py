@@ -33,6 +33,32 @@ def test_only_exceptions_in_retry_on_prove_that_nothing_happened(
     assert stepping(tenure_local, str).run("a").state == state
 
 
+@pytest.mark.parametrize("loop", [False, True])
+@pytest.mark.parametrize(
+    ("error", "max_attempts", "has_traceback"),
+    [
+        (tenure.NotDone("429"), 5, False),
+        (tenure.NotDone("429", retry_after=60), 5, False),
+        (ConnectionRefusedError(), 5, False),
+        (tenure.NotDone("429"), 1, True),
+        (ValueError(), 5, True),
+    ],
+)
+def test_refusal_is_logged_without_a_traceback_while_it_will_be_retried(
+    tenure_local: tenure.Coordinator,
+    caplog: pytest.LogCaptureFixture,
+    error: Exception,
+    max_attempts: int,
+    has_traceback: bool,
+    loop: bool,
+) -> None:
+    tenure.job(tenure_local, "job", each=pages([1]) if loop else None, max_attempts=max_attempts)(
+        lambda run, *item: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))
+    ).run("a")
+    logged = [each for each in caplog.records if each.getMessage().startswith(("job.waiting", "job.failed"))]
+    assert {bool(each.exc_info) for each in logged} == {has_traceback}
+
+
 def test_bad_retry_on_fails_the_run_before_the_call(tenure_local: tenure.Coordinator) -> None:
     assert "retry_on must be" in str(stepping(tenure_local, pytest.fail, retry_on=["OSError"]).run("a").error)
 

@@ -182,7 +182,8 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
             if ended is None:
                 await claim.end(states.completed())
             else:
-                await supervisor.notify_failure(run.current, ended, partial(claim.end, ended.transition, ended.cause))
+                save = partial(claim.end, ended.transition, ended.logged_cause)
+                await supervisor.notify_failure(run.current, ended, save)
     except ClaimLost as lost:
         # Only the Raft client can tell that the process stood still. On a store, the lease just expires.
         hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason in TIMED_OUT else ""

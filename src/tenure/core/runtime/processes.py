@@ -43,6 +43,8 @@ _DYING_S: Final = 1.0
 _RETRY_S: Final = 0.05
 _RETRY_MAX_S: Final = 60.0
 _LOOK_GROWTH: Final = 1.25
+# The pause between polls reaches this after about a second. Shorter waits are normal, as when a replacement worker is starting.
+_WARN_AT_PAUSE_S: Final = 0.3
 # Each neighbour costs two descriptors. Together they get a quarter of what this process may open.
 _DESCRIPTORS_PER_NEIGHBOUR: Final = 8
 _LOOKS_MAX: Final = 1000
@@ -419,8 +421,8 @@ class Neighbours:
             elif found[0] is None:
                 self._died(list(neighbour.clients))
             elif pause_s < _RETRY_MAX_S:
-                if pause_s == _RETRY_S:
-                    logger.info("witness.waiting process=%d running=%d", neighbour.process, found[0])
+                if pause_s < _WARN_AT_PAUSE_S <= pause_s * _LOOK_GROWTH:
+                    logger.warning("witness.waiting process=%d running=%d", neighbour.process, found[0])
                 self._env.call_later(pause_s, self._look_for_others, neighbour, pause_s * _LOOK_GROWTH)
 
         self._env.on_work_thread(lambda: found.append(left_running(neighbour.mark, neighbour.origin)), looked)

@@ -44,6 +44,11 @@ class EndAttempt(BaseException):
         self.retry_after: float | None = None
 
     @property
+    def logged_cause(self) -> BaseException | None:
+        """The exception whose traceback is logged. A refusal that will be retried is expected, so it gets none."""
+        return None if self.refused and self.transition.state == "waiting" else self.cause
+
+    @property
     def exception(self) -> BaseException | None:
         """Why the attempt has failed, also if nothing has raised. None if it has not failed."""
         if self.cause is not None or self.transition.event not in states.FAILURES:

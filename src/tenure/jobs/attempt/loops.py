@@ -301,14 +301,14 @@ class Loop:
         """The whole loop waits for as long as the service has asked."""
         until = self._storage.now() + (ended.retry_after or 0.0)
         throttled = EndAttempt(states.throttled(ended.transition, until), ended.cause)
-        throttled.retry_after, throttled.reported = ended.retry_after, True
+        throttled.refused, throttled.retry_after, throttled.reported = ended.refused, ended.retry_after, True
         return throttled
 
     async def _split_off(self, work: Work, ended: EndAttempt) -> None:
         async def save() -> None:
             assert run.split is not None
             await self._claim.save()
-            self._storage.report(run.split, work, ended.transition.event, ended.cause)
+            self._storage.report(run.split, work, ended.transition.event, ended.logged_cause)
             await self._create_split_run()
 
         run = self._run
