@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from email import message_from_bytes
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl
 
 import pytest
@@ -127,12 +128,31 @@ class ReceivedMail(NamedTuple):
     text: str
 
 
+MailFault = Literal["busy", "early_close", "refused_recipient", "late_close"]
+
+
+class _HangUp(asyncio.Protocol):
+    def __init__(self, greeting: bytes) -> None:
+        self._greeting = greeting
+
+    def connection_made(self, transport: Any) -> None:
+        transport.write(self._greeting)
+        transport.close()
+
+
 class MailServer(ExitStack):
-    """An SMTP server that refuses connections until ``start`` is called. Use it in a ``with`` block."""
+    """An SMTP server that refuses connections until ``start`` is called. Use it in a ``with`` block.
+
+    Attributes:
+        faults: each new connection takes the first of these. ``"busy"`` greets with 421, ``"early_close"`` closes before the greeting,
+            ``"refused_recipient"`` answers RCPT with 450, and ``"late_close"`` accepts the message but closes before its reply.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._controller = pytest.importorskip("aiosmtpd.controller").Controller
+        self.faults: list[MailFault] = []
+        self._fault_of: dict[object, MailFault | None] = {}
         (self.port,) = free_ports(1)
         self.address = f"127.0.0.1:{self.port}"
         self.mails: list[ReceivedMail] = []
@@ -141,11 +161,29 @@ class MailServer(ExitStack):
         controller = self._controller(self, "127.0.0.1", self.port, server_hostname="localhost", ready_timeout=60)
         controller.start()
         self.callback(controller.stop)
+        # The controller makes a connection of its own while it starts, which must not take a fault.
+        healthy = controller.factory
+        controller.factory = lambda: self._protocol(healthy)
+
+    def _protocol(self, healthy: Callable[[], object]) -> object:
+        fault = self.faults.pop(0) if self.faults else None
+        if fault in ("busy", "early_close"):
+            return _HangUp(b"421 Service not available\r\n" if fault == "busy" else b"")
+        self._fault_of[server := healthy()] = fault
+        return server
 
     def recipients(self) -> list[str]:
         return sorted(mail.to for mail in self.mails)
 
-    async def handle_DATA(self, server: object, session: object, envelope: Any) -> str:
+    async def handle_RCPT(self, server: object, session: object, envelope: Any, address: str, options: object) -> str:
+        if self._fault_of.get(server) == "refused_recipient":
+            return "450 Try again later"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
+    async def handle_DATA(self, server: Any, session: object, envelope: Any) -> str:
         message = message_from_bytes(envelope.content)
         self.mails.append(ReceivedMail(envelope.rcpt_tos[0], message["Subject"], str(message.get_payload()).strip()))
+        if self._fault_of.get(server) == "late_close":
+            server.transport.abort()
         return "250 OK"

@@ -36,6 +36,7 @@ def work():
     @tenure.job(coordinator, "billing", each=customers)
     def bill(run, customer):
         run.step("charge", lambda key: charge(customer, key), key_ttl=24 * 3600)
+        # With a real mail server, open the connection before this step, as welcome_mail.py does.
         run.step("receipt", lambda key: mail(customer, key), retry_on=(ConnectionRefusedError,))
 
     # Every worker submits it, and it runs once. For each month, give the job cron="0 2 1 * *" instead.

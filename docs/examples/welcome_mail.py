@@ -2,7 +2,9 @@
 
 import os
 import time
+from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
+from smtplib import SMTPConnectError, SMTPRecipientsRefused, SMTPSenderRefused
 
 from stage import run, sql, three_workers
 
@@ -16,12 +18,24 @@ CREATE TABLE mails (key TEXT, user, subject, pid);
 """
 
 
-def send(user, subject, key):
-    """Stands for smtplib. It sends whatever it gets."""
+@contextmanager
+def connect():
+    """Stands for smtplib.SMTP(host, timeout=30)."""
     if sql("SELECT 1 FROM outage"):
-        raise ConnectionRefusedError
+        raise SMTPConnectError(421, "Service not available")
+    yield deliver
+
+
+def deliver(user, subject, key):
+    """Stands for sendmail. It sends whatever it gets."""
     sql("INSERT INTO mails VALUES (?, ?, ?, ?)", key, user, subject, os.getpid())
     time.sleep(0.05)
+
+
+def send(run, user, subject):
+    # Connect before the step, where every error is simply retried.
+    with connect() as sendmail:
+        run.step("mail", lambda key: sendmail(user, subject, key), retry_on=(SMTPSenderRefused, SMTPRecipientsRefused))
 
 
 def work():
@@ -29,7 +43,7 @@ def work():
 
     @tenure.job(coordinator, "welcome")
     def welcome(run, user):
-        run.step("mail", lambda key: send(user, "welcome", key), retry_on=(ConnectionRefusedError,))
+        send(run, user, "welcome")
         # This needs no step, because submitting the same id again changes nothing.
         remind.submit(user, user, delay=timedelta(days=3))
 
@@ -37,7 +51,7 @@ def work():
     def remind(run, user):
         # Decide when the time has come. Then a login does not have to cancel anything.
         if not sql("SELECT 1 FROM logins WHERE user = ?", user):
-            run.step("mail", lambda key: send(user, "reminder", key), retry_on=(ConnectionRefusedError,))
+            send(run, user, "reminder")
 
     tenure.serve(coordinator, welcome, remind)
 

@@ -66,6 +66,28 @@ def test_all_receipts_are_sent_after_the_mail_server_has_refused_connections(
         assert shop.mail.recipients() == [f"{customer}@example.com" for customer in shop.customers]
 
 
+DRIVE_ONE_NIGHT = """
+from datetime import timedelta
+from billing import bill
+from tenure.testing import JobDriver
+
+with JobDriver(bill, raise_errors=False) as driver:
+    driver.run("night")
+    driver.advance(timedelta(minutes=10))
+    print("open:", [run.state for run in driver.coordinator.jobs.runs("billing")])
+"""
+
+
+@pytest.mark.long
+def test_receipt_is_retried_until_the_server_may_have_accepted_it(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAMS["billing"].replace('cron="0 2 * * *", ', ""), customers=1) as shop:
+        shop.mail.start()
+        shop.mail.faults = ["busy", "early_close", "refused_recipient", "late_close"]
+        shop.reader.save("drive.py", DRIVE_ONE_NIGHT)
+        assert "open: ['in_doubt']" in shop.reader.run("python drive.py")
+        assert (shop.mail.faults, shop.mail.recipients()) == ([], ["cus_001@example.com"])
+
+
 def test_unit_test_of_the_page_passes_without_a_server(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"], customers=3) as shop:
         shop.reader.save("test_billing.py", PROGRAMS["test_billing"])

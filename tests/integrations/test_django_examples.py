@@ -15,6 +15,7 @@ from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe,
 
 __all__ = ["project"]
 
+AUTH = 'INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]'
 MODELS = """
 import uuid
 from django.db import models
@@ -35,12 +36,16 @@ Customer.objects.bulk_create(Customer(stripe_id=f"cus_{n:04}", email=f"{n}@examp
 """
 BILL_AND_WELCOME = """
 from datetime import timedelta
-from shop.jobs import bill, mail, welcome
+from django.db import transaction
+from shop.jobs import bill, mail
+from shop.views import sign_up
 from tenure.testing import JobDriver
 
-with JobDriver(mail) as driver:
-    for _ in range(2):
-        welcome(Customer.objects.get(stripe_id="cus_0000"))
+with JobDriver(mail, raise_errors=False) as driver:
+    with transaction.atomic():
+        sign_up("rolled back", "nobody@example.com")
+        transaction.set_rollback(True)
+    sign_up("ada", "0@example.com")
     for hours in (71, 2):
         driver.advance(timedelta(hours=hours))
         print("open:", [run.state for run in driver.coordinator.jobs.runs("mail")])
@@ -50,9 +55,10 @@ print("billing:", bill.run("january").state)
 
 def servers_of(project: Path, settings: str, **variables: str) -> Servers:
     files = {
-        "settings.py": SETTINGS + FILES["settings"] + CONFIGURE_STRIPE + settings,
+        "settings.py": SETTINGS + FILES["settings"] + AUTH + CONFIGURE_STRIPE + settings,
         "shop/models.py": MODELS,
         "shop/jobs.py": FILES["billing"] + FILES["welcome"],
+        "shop/views.py": FILES["sign_up"],
         "prepare.py": PREPARE,
         "both.py": PREPARE + BILL_AND_WELCOME,
     }
@@ -62,17 +68,20 @@ def servers_of(project: Path, settings: str, **variables: str) -> Servers:
 @pytest.mark.fast
 def test_examples_are_short() -> None:
     assert len(FILES["billing"].splitlines()) <= 15
-    assert len([line for line in FILES["welcome"].splitlines() if line]) <= 8
+    added_to_the_view = [line for line in FILES["sign_up"].splitlines() if "mail.submit" in line]
+    assert len([line for line in FILES["welcome"].splitlines() if line] + added_to_the_view) <= 8
 
 
 def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_three_days(project: Path) -> None:
     with running_stripe() as stripe, MailServer() as mail:
         mail.start()
+        mail.faults = ["busy", "early_close"]
         smtp = "django.core.mail.backends.smtp.EmailBackend"
         settings = f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {smtp!r}, '127.0.0.1', {mail.port}"
         with servers_of(project, settings, CUSTOMERS="5", **stripe_variables(stripe)) as servers:
             printed = servers.run("python both.py")
         assert "open: ['scheduled']\nopen: []\nbilling: done\n" in printed
+        assert not mail.faults
         assert [each[:2] for each in mail.mails] == [("0@example.com", "Welcome"), ("0@example.com", "Any questions?")]
         assert stripe.charged() == [f"cus_{number:04}" for number in range(5)]
 
