@@ -17,7 +17,7 @@ httpx = pytest.importorskip("httpx")
 
 
 def test_the_mounted_page_asks_for_its_password(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    (program,) = examples("docs/web.md").values()
+    program = examples("docs/web.md")["mounted"]
     monkeypatch.setenv("VIEWER", "look")
     monkeypatch.setenv("ADMIN", "act")
     tenure_group.start()

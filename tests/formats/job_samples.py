@@ -71,6 +71,7 @@ RUN = r.StoredRun(
     suspect_since=2.0,
     checked_until=3.5,
     copied=True,
+    outbox_written=1.25,
     traceparent=f"00-{1:032x}-{2:016x}-01",
 )
 SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2)

@@ -322,16 +322,14 @@ def count(run, pk):
 COUNT = """
 import django; django.setup()
 from django.core.management import call_command
-from django.db import transaction
 from tenure.integrations.django import coordinator
 from tenure.testing import eventually
 from shop.models import Stock
 from shop.jobs import count
 
 call_command("migrate", run_syncdb=True, verbosity=0)
-with transaction.atomic():
-    Stock.objects.bulk_create(Stock(pk=pk, amount=0) for pk in (1, 2, 3))
-    count.run("here")
+Stock.objects.bulk_create(Stock(pk=pk, amount=0) for pk in (1, 2, 3))
+count.run("here")
 for stock in Stock.objects.filter(pk__lt=3).iterator(chunk_size=1):
     count.run("iterating")
 import wsgi

@@ -233,23 +233,23 @@ def test_loop_finishes_an_item_that_its_first_step_has_removed_from_the_query(sh
             assert shop.credits == ["1", "1 mailed", "2", "2 mailed"], each
 
 
-@pytest.mark.parametrize(("conflicts", "failures"), [(3, 0), (4, 1)])
-def test_serialization_failure_is_retried(shop: Shop, fake: FakeCoordinator, conflicts: int, failures: int) -> None:
-    calls = itertools.count()
+def test_serialization_failure_is_retried_with_fresh_objects(shop: Shop, fake: FakeCoordinator) -> None:
     shop.query("INSERT INTO credits VALUES ('')")
 
     async def function(run: Any, db: Any) -> None:
+        words = iter(["step"])
+
         async def do() -> None:
-            if next(calls) < conflicts:
+            if run.attempt == 1:
                 shop.query("UPDATE credits SET name = name || 'other '")
-            db.execute("UPDATE credits SET name = name || 'step'")
+            db.execute("UPDATE credits SET name = name || %s", ["".join(words)])
 
         db.isolation_level = pytest.importorskip("psycopg").IsolationLevel.SERIALIZABLE
         await shop.step(run, do, connection=db)
 
     assert run_once(shop.job(fake, function, **QUICK)).state == "done"
-    assert shop.credits == ["other " * conflicts + "step"]
-    assert ["SerializationFailure" in each.error for each in stored(fake).failures] == [True] * failures
+    assert shop.credits == ["other step"]
+    assert "SerializationFailure" in stored(fake).failures[0].error
 
 
 @kinds("psycopg", "psycopg2", "session+psycopg2")

@@ -16,6 +16,7 @@ from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.status import JobStatus
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, pages, states
+from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -108,3 +109,58 @@ def test_queued_runs_share_the_time_with_a_schedule_that_is_always_due(tenure_fa
 def test_waiting_while_other_jobs_take_their_turns_is_no_problem(rivals: Any, late: bool) -> None:
     job = JobStatus(Registration("job", "job"), open=[StoredRun("a", "a", 1.0, 1, updated=1.0)], rivals=rivals)
     assert ("overdue" in [each.kind for each in findings(job, 200.0)]) == late
+
+
+@pytest.mark.parametrize("cause", ["rollback", "pause"])
+def test_waiting_loop_that_may_not_continue_does_not_block_later_runs(tenure_fake: FakeCoordinator, cause: str) -> None:
+    ran: list[str] = []
+
+    def declare(version: int) -> Any:
+        @tenure.job(tenure_fake, "job", cron=NEVER, each=pages([1]), version=version)
+        def job(run: Run, item: int) -> None:
+            ran.append(run.id)
+            if len(ran) == 1:
+                raise tenure.NotDone(retry_after=3)
+
+        return job
+
+    with JobDriver(declare(2)) as driver:
+        tenure_fake.jobs.run_now("job")
+        driver.advance(1)
+    if cause == "pause":
+        tenure_fake.jobs.pause("job")
+    tenure_fake.jobs.run_now("job")
+    with JobDriver(declare(1 if cause == "rollback" else 2)) as driver:
+        driver.advance(100)
+        assert len(set(ran)) == 2
+        assert cause == "rollback" or tenure_fake.jobs.problems() == []
+
+
+def test_schedule_that_usually_waits_for_its_slow_loop_is_no_problem(tenure_fake: FakeCoordinator) -> None:
+    @tenure.job(tenure_fake, "job", every=10, each=pages(range(6)))
+    def job(run: Run, item: int) -> None:
+        if run.attempt == 1:
+            raise tenure.NotDone(retry_after=11)
+
+    with JobDriver(job) as driver:
+        driver.advance(80)
+        for _ in range(8):
+            driver.advance(10)
+            assert tenure_fake.jobs.problems() == []
+
+
+@pytest.mark.parametrize("command", ["pause", "cancel"])
+@pytest.mark.parametrize("coordinator", ["local", "memory"], indirect=True)
+def test_run_that_is_no_longer_wanted_leaves_the_line_for_its_resources(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr("tenure.jobs.executor.WAITING_POLL_S", 0.0)
+    busy = coordinator.acquire("b", lease_time=600)
+    assert busy is not None
+    with busy, tenure.job(coordinator, "job", resources=["a", "b"])(print) as job:
+        job.submit("a")
+        eventually(lambda: coordinator.state("b").waiters, 20)
+        coordinator.jobs.pause("job") if command == "pause" else coordinator.jobs.cancel("job", "a")
+        lease = coordinator.acquire("a", wait_time=30)
+        assert lease is not None
+        lease.release()

@@ -157,3 +157,11 @@ def test_processes_share_one_rate(tmp_path: Path) -> None:
     assert len(times) == 15
     # These are lower bounds, so a busy machine cannot break them.
     assert all(at - began >= 0.49 * (number // 3) for number, at in enumerate(times)), times
+
+
+def test_rate_that_does_not_fit_into_a_store_is_refused() -> None:
+    with tenure.connect("memory:") as coordinator:
+        with Limit(coordinator, "most", 256, per=0.001):
+            pass
+        with pytest.raises(tenure.UsageError, match="shorter period"), Limit(coordinator, "more", 257, per=0.001):
+            pass

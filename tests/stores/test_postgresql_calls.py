@@ -121,6 +121,14 @@ def test_client_that_does_not_read_its_reply_holds_no_row_lock(
     put(store, "n/a")
 
 
+def test_dropped_outbox_is_created_again(server: DurablePostgres) -> None:
+    url = server.new_database()
+    tenure.connect(url).close()
+    server.run(url, "DROP TABLE tenure_outbox")
+    with tenure.connect(url) as coordinator:
+        assert coordinator.jobs.problems() == []
+
+
 def test_tables_of_another_version_are_refused(server: DurablePostgres) -> None:
     url = server.new_database()
     server.run(url, "CREATE TABLE tenure_documents (namespace text, key text, version text, token bigint, value text)")

@@ -83,7 +83,8 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     from tenure.web.answers import gauges
 
     of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
-    assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE))
+    of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
+    assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE)) - of_workers
     served |= of_jobs
     rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(JOB_RULES), re.MULTILINE)
     used = set(re.findall(r"(?<!:)\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))

@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 
 # How long a worker waits in line for a run's leases before it looks for other work.
 LEASE_WAIT_S: Final = 1.0
+# A run that waits in line for its resources is read again this often, because it may have been cancelled.
+WAITING_POLL_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
 # From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
 BACK_OFF_AFTER_DEATHS: Final = 3
@@ -59,9 +61,26 @@ async def has_ended(storage: JobStorage, owner: Owner) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def holding(job: Definition, names: Sequence[str], wait_time: float) -> AsyncIterator[list[AnyLease] | None]:
-    """Hold all of these names during the block. It gets None if one of them is taken."""
-    held = await job.storage.acquire_all(names, job.lease_time, wait_time, lambda: not job.stopping.is_set())
+async def holding(
+    job: Definition, names: Sequence[str], wait_time: float, run: StoredRun | None = None
+) -> AsyncIterator[list[AnyLease] | None]:
+    """Hold all of these names during the block. It gets None if one of them is taken.
+
+    Waiting keeps others from the names that are free, so it ends when the job closes, or when ``run`` is paused or changed.
+    """
+    storage = job.storage
+    read_at = storage.monotonic()
+
+    async def is_wanted() -> bool:
+        nonlocal read_at
+        if run is not None and run.revision and storage.monotonic() - read_at >= WAITING_POLL_S:
+            read_at = storage.monotonic()
+            with contextlib.suppress(CoordinationError):
+                if (found := await storage.peek(run.job, slot(run.id))) is None or found.revision != run.revision:
+                    return False
+        return not job.stopping.is_set() and (run is None or is_for(job, run))
+
+    held = await storage.acquire_all(names, job.lease_time, wait_time, is_wanted)
     try:
         yield held
         for lease in reversed(held or ()):
@@ -88,7 +107,7 @@ async def work_on(
         return Disposition("taken" if await storage.drop_entry(entry, run) else "not_now")
     if (refusal := await why_not(job, worker, run, announced=announced)) is not None:
         return refusal
-    async with holding(job, job.resources, worker.resource_wait_s if job.queues else LEASE_WAIT_S) as resources:
+    async with holding(job, job.resources, worker.resource_wait_s if job.queues else LEASE_WAIT_S, run) as resources:
         return Disposition("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
@@ -98,7 +117,7 @@ async def why_not(job: Definition, worker: Worker, run: StoredRun, *, announced:
     if due is None:
         return Disposition("taken")
     now = job.storage.earliest() if run.state == "scheduled" else job.storage.now()
-    if due > now or run.version > job.version or _is_paused(job, run):
+    if due > now or not is_for(job, run):
         return Disposition("not_now")
     if owner is not None and owner.name != worker.lease.name:
         alive = worker.is_alive(owner)
@@ -109,6 +128,11 @@ async def why_not(job: Definition, worker: Worker, run: StoredRun, *, announced:
     # A submitter withdraws a run whose id is in the archive, and announces only the others. But it may be slow, or have died.
     checked = run.began is not None or (announced and run.revision == run.first_revision)
     return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
+
+
+def is_for(job: Definition, run: StoredRun) -> bool:
+    """Whether this version of the job may claim the run when it is due."""
+    return run.version <= job.version and not _is_paused(job, run)
 
 
 def _is_paused(job: Definition, run: StoredRun) -> bool:
@@ -219,7 +243,11 @@ async def _execute(supervisor: AttemptSupervisor, lost_attempt: bool, took_over:
         return EndAttempt(states.rejected(run, refusal))
     lost = (run.error or states.WORKER_LOST) if lost_attempt else None
     if _is_loop(job, run):
-        return await Loop(supervisor, lost, took_over).run()
+        ended = await Loop(supervisor, lost, took_over).run()
+        # A framework closes the connections that the items have shared.
+        supervisor.lanes.stop()
+        await supervisor.lanes.join()
+        return ended
     return await supervisor.call(run.current, job_function(lost=lost))
 
 

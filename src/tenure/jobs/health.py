@@ -100,6 +100,20 @@ def longest_run_s(job: JobStatus) -> float | None:
     return max((run.took for run in job.history.runs if run.state == "done" and run.took is not None), default=None)
 
 
+def _usual_wait_s(job: JobStatus) -> float:
+    """How long a run has kept the next one waiting. A loop does that through all its attempts."""
+    loops = [run.ended - run.began for run in job.history.runs if run.state == "done" and run.items and run.began]
+    return max([longest_run_s(job) or 0.0, *loops])
+
+
+def _resumed_at(job: JobStatus) -> float:
+    return max((pause.end_ms or 0 for pause in job.control.pauses), default=0) / 1000
+
+
+def _is_paused(job: JobStatus, run: StoredRun) -> bool:
+    return job.control.paused_since_ms not in (None, run.bypassed_pause)
+
+
 def _runs(runs: Sequence[StoredRun], singular: str, plural: str) -> str:
     return f"Run {runs[0].id} {singular}" if len(runs) == 1 else f"{len(runs)} runs {plural}, such as {runs[0].id}"
 
@@ -122,17 +136,12 @@ def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 def _unpaused(job: JobStatus) -> list[StoredRun]:
     """The runs that a worker should pick up when they are due."""
     return [
-        run
-        for run in job.open
-        if run.owner is None
-        and states.ready_at(run) is not None
-        and job.control.paused_since_ms in (None, run.bypassed_pause)
+        run for run in job.open if run.owner is None and states.ready_at(run) is not None and not _is_paused(job, run)
     ]
 
 
 def _ready_since(job: JobStatus, run: StoredRun) -> float:
-    resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
-    return max(run.wake_at or 0.0, run.updated, resumed_ms / 1000)
+    return max(run.wake_at or 0.0, run.updated, _resumed_at(job))
 
 
 def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -186,13 +195,12 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue", since, message, len(late), late[0])
     # The next run cannot begin before the current one has ended, and that may usually take a while.
     running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
-    patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * (longest_run_s(job) or 0.0) if running else 0.0)
-    resumed_ms = max((pause.end_ms or 0 for pause in job.control.pauses), default=0)
-    if job.next_ms is not None and is_late(max(job.next_ms, resumed_ms) / 1000, patience_s):
+    patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * _usual_wait_s(job) if running else 0.0)
+    if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), patience_s):
         blocked = ", because an earlier run is still in progress" if running else ""
         yield Diagnosis("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
     requested = job.requested and not job.control.request_is_paused
-    if requested and is_late(max(job.control.requested_ms, resumed_ms) / 1000, patience_s):
+    if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), patience_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
@@ -269,8 +277,16 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     failing = [
         run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
     ]
-    # A worker that was lost once is an ordinary event, and its successor may take long.
-    repeated = [run for run in failing if run.state == "waiting" or run.current.attempts > 2]
-    if runs := [run for run in repeated if now - (run.failing_since or now) > RETRYING_S]:
+    # A worker that was lost once is an ordinary event, and its successor may take long. So may the turn for a first retry.
+    repeated = [
+        run
+        for run in failing
+        if run.current.attempts > 2
+        or (run.state == "waiting" and (run.current.attempts > 1 or (run.wake_at or 0.0) > now))
+    ]
+    since = now - RETRYING_S
+    if runs := [
+        run for run in repeated if max(run.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)
+    ]:
         message = f"{_runs(runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
         yield Diagnosis("retrying", min(run.failing_since or now for run in runs), message, len(runs), runs[0])

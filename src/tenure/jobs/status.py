@@ -260,13 +260,12 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
-    for job in jobs.values():
-        rivals = (
-            [each for each in jobs.values() if each is not job and set(each.about.resources) & set(job.about.resources)]
-            if job.about.resources
-            else []
-        )
-        job.rivals = [_busy_times(each) for each in rivals]
+    sharing = [job for job in jobs.values() if job.about.resources]
+    for job in sharing:
+        # A job that waits for one resource keeps others from the rest of its own, so its rivals count too.
+        own = set(job.about.resources)
+        wanted = {name for each in sharing if own & set(each.about.resources) for name in each.about.resources}
+        job.rivals = [_busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)]
     return sorted(jobs.values(), key=lambda job: job.name)
 
 

@@ -19,7 +19,7 @@ from tenure.jobs import states
 from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, why_not
+from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, is_for, why_not
 from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import Plan, ms_of, run_id
@@ -149,7 +149,7 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
         return Tick(Disposition("not_now"), again_ms / 1000)
     # Without catch-up, a time that has to wait for long is missed.
     wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
-    async with holding(job, job.resources, wait_s if job.queues else 0.0) as resources:
+    async with holding(job, job.resources, wait_s if job.queues else 0.0, run) as resources:
         if resources is None:
             return Tick(Disposition("blocked"), 0.0)
         try:
@@ -218,7 +218,7 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
     if previous is not None and previous.finished:
         # Its worker may have died before it could add the run to the history.
         storage.note_for_history(previous)
-    elif previous is not None and states.is_slowed_down(previous):
+    elif previous is not None and states.is_slowed_down(previous) and is_for(job, previous):
         return Disposition("not_now")
     elif previous is not None and previous.state in ("ready", "running"):
         refusal = await why_not(job, worker, previous)

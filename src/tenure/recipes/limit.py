@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
+from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S
 from tenure.electors.base import AnyCoordinator
@@ -25,6 +26,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 E = TypeVar("E", LeaderGroupElector, AsyncLeaderGroupElector)
 
 WAIT_S: Final = 30.0
+# A store keeps all slots of a name in one document, and a rate limit occupies them all.
+STORE_RATE_MAX: Final = 256
 
 
 class _Electors(Generic[E]):
@@ -41,10 +44,16 @@ class _Electors(Generic[E]):
             auto_extend=per is None,
         )
         self.limits_rate, self._coordinator = per is not None, coordinator
+        self._too_large_for_a_store = per is not None and at_most > STORE_RATE_MAX
         self._plain: E = kind(coordinator, options)
         self._paced: E = kind(coordinator, replace(options, min_lease_time=period))
 
     def current(self) -> E:
+        if self._too_large_for_a_store and not self._coordinator.promises.raft_group:
+            raise UsageError(
+                f"on a store, a Limit with per= admits at most {STORE_RATE_MAX} callers in each period",
+                "choose a shorter period, such as at_most=100, per=360 for 1,000 an hour",
+            )
         return self._paced if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
 
 
@@ -108,7 +117,7 @@ class Limit:
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
         name: what is limited, such as ``api/stripe``. All callers with one name should pass the same numbers.
-        at_most: 1 to 1,024.
+        at_most: 1 to 1,024. With ``per`` on a store, up to 256.
         per: seconds or a ``timedelta``, up to 7 days. Each entry costs two requests, so this suits tens of calls per second.
         wait_time: how long to wait for a place. The default is 30 seconds plus ``per``.
 

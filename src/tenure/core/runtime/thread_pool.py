@@ -18,6 +18,8 @@ from typing import Any, Final
 log = logging.getLogger(__name__)
 
 WORKERS_MAX: Final = 256
+# The most that Python gives a default executor.
+EXECUTOR_THREADS: Final = 32
 IDLE_S: Final = 5.0
 
 Job = Callable[[], object]
@@ -106,14 +108,14 @@ class ThreadPool:
 
 
 class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
-    """A default executor for an event loop, in which calls that hang delay neither other calls nor the exit.
+    """A default executor for an event loop, in which a few calls that hang delay neither the others nor the exit.
 
     asyncio accepts only a subclass of ``ThreadPoolExecutor``.
     """
 
     def __init__(self, name: str) -> None:
         super().__init__()
-        self._pool = ThreadPool(name)
+        self._pool = ThreadPool(name, EXECUTOR_THREADS)
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()

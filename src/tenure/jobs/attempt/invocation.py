@@ -230,7 +230,7 @@ def add_frames(error: BaseException, frames: list[FrameType]) -> None:
     """Put these frames, outermost first, in front of the error's traceback."""
     for frame in reversed(frames):
         line = frame.f_lineno or frame.f_code.co_firstlineno
-        error.__traceback__ = TracebackType(error.__traceback__, frame, frame.f_lasti, line)
+        error.with_traceback(TracebackType(error.__traceback__, frame, frame.f_lasti, line))
 
 
 def _copy_of(work: Work) -> Work:

@@ -102,8 +102,8 @@ class ThreadLanes:
 
     async def join(self) -> None:
         until = self.clock() + UNWIND_S
-        for lane in self._idle:
-            lane.thread.join(max(0.0, until - self.clock()))
+        while self._idle:
+            self._idle.pop().thread.join(max(0.0, until - self.clock()))
 
 
 class InlineLanes(ThreadLanes):

@@ -112,7 +112,7 @@ class Loop:
         slowly = not took_over and bool(run.misses or self._leftovers)
         self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slowly=slowly)
         self._room = _Room(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
-        self._look_at, self._yielding = math.inf, False
+        self._look_at = self._yielding_since = math.inf
         self._ending: EndAttempt | ClaimLost | None = None
 
     async def run(self) -> EndAttempt | None:
@@ -196,12 +196,16 @@ class Loop:
         if now >= self._look_at:
             self._look_at = math.inf
             with contextlib.suppress(CoordinationError):
-                self._yielding = await self._storage.has_due_item(run.job, self._job.version)
+                due = await self._storage.has_due_item(run.job, self._job.version)
+                self._yielding_since = min(self._yielding_since, now) if due else math.inf
         self._look_at = min(self._look_at, now + YIELD_AFTER_S)
-        if self._yielding and not running:
+        if self._yielding_since == math.inf:
+            return False
+        if not running:
             raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
-        # Waiting for a slow item would hold up all the others.
-        return self._yielding and all(each.age() < YIELD_AFTER_S for each in running)
+        # Waiting for a slow item holds up all the others, so the patience grows only slowly, and never covers an item that hangs.
+        patience_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
+        return all(each.age() < patience_s for each in running)
 
     async def _fetch_page(self) -> None:
         run = self._run

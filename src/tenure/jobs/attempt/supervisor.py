@@ -163,7 +163,7 @@ class AttemptSupervisor:
         if claim.job.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
             log.warning(
-                "job.delays_shutdown name=%s id=%s hint=waiting for its function to return; 'tenure jobs cancel' gives it up",
+                "job.delays_shutdown name=%s id=%s hint=its function is still running, or waiting for the store to save a step",
                 claim.job.name, claim.run.id, extra=log_fields(call_of(claim.run, claim.run.current)),
             )  # fmt: skip
         elif claim.job.stopping.is_set() and self._log_at == math.inf:

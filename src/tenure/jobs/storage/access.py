@@ -104,7 +104,7 @@ class Access:
         return lease
 
     async def acquire_all(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
     ) -> list[AnyLease] | None:
         """Acquire all of these names or none. It leaves the line as soon as they are no longer ``wanted``.
 
@@ -123,7 +123,7 @@ class Access:
         return held if len(held) == len(names) else None
 
     async def _wait_in_line(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
     ) -> list[AnyLease]:
         backend, timeout_s = self.coordinator._open("acquire", None)
         spec = arguments.acquire_spec(
@@ -135,13 +135,13 @@ class Access:
             if self.blocks:
                 backend.check_blocking()
                 backend.loop.start(call, thread := ThreadWaiter())
-                while not thread.patience(WANTED_S) and wanted() and backend.alive():
+                while not thread.patience(WANTED_S) and await wanted() and backend.alive():
                     pass
                 leases = [Lease(backend, each) for each in (thread.take() if thread.done else None) or ()]
             else:
                 backend.loop.start(call, task := TaskWaiter())
                 try:
-                    while not (await asyncio.wait({task.future}, timeout=WANTED_S))[0] and wanted():
+                    while not (await asyncio.wait({task.future}, timeout=WANTED_S))[0] and await wanted():
                         pass
                     leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
                 finally:

@@ -59,11 +59,8 @@ _PENDING: Final = "pending "
 IDLE_S: Final = 60.0
 IDLE_MAX_MS: Final = 2**31 - 1
 TIDY_ROWS: Final = 20
-# After a serialization failure or a deadlock, the transaction is repeated after about so many seconds, before the attempt fails.
-CONFLICT_PAUSES_S: Final = (0.005, 0.02, 0.08)
 
 _NO_TABLE: Final = frozenset(("42P01", 1146))
-_CONFLICTS: Final = frozenset(("40001", "40P01", 1213))
 _NO_SAVEPOINT: Final = frozenset(("3B001", "25P01", 1305))
 # What SQLite says afterwards, and how psycopg and Django refuse a commit or a rollback.
 _ENDED_BY_USER: Final = ("no such savepoint", "forbidden within a Transaction", "forbidden when an 'atomic' block")
@@ -113,15 +110,8 @@ class StepTransaction:
         return None
 
     async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
-        pauses_s = list(CONFLICT_PAUSES_S)
-        while True:
-            try:
-                found = json.loads(await self._commit(do))
-                break
-            except Exception as error:
-                if not pauses_s or not error_codes(error) & _CONFLICTS:
-                    raise
-            await self._storage.sleep(pauses_s.pop(0) * 2 * self._storage.random())
+        # Never repeat ``do`` here after a deadlock, because the rollback has not undone its changes to the objects that it has captured.
+        found = json.loads(await self._commit(do))
         await submit_stored(self._storage, found.get("submitted", []))
         return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
 

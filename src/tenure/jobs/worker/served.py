@@ -271,7 +271,7 @@ class Served:
         if result is None or result.outcome.kind in ("attempted", "blocked"):
             self._waiting_since_ms = ms_of(now)
         if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):
-            self._tick_pause_s = _longer(0.0 if result is not None and self.job.queues else self._tick_pause_s)
+            self._tick_pause_s = _longer(0.0 if self._tick_blocked and self.job.queues else self._tick_pause_s)
             at = min(now + self._tick_pause_s, plan.after(ms_of(now)) / 1000)
         elif at := result.again_at:
             self._tick_pause_s = 0.0

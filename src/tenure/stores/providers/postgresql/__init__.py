@@ -47,8 +47,8 @@ _TERMINATE: Final = f"""SELECT pg_terminate_backend(pid) FROM pg_locks
 # The installation that this session would use comes first.
 _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)),
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = '{schema.BATCH_PROCEDURE}')
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written')
-        AND EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'tenure_outbox')
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written'),
+        EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'tenure_outbox')
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relname = 'tenure_documents' AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
     ORDER BY array_position(current_schemas(true), nspname), nspname"""
@@ -92,11 +92,7 @@ class PostgresStore(Store):
         promises = self.refresh(deadline - time.monotonic())
         installations = self._run(_INSTALLATIONS, deadline)
         if not installations:
-            try:
-                self._run(schema.SETUP, deadline)
-            except RolledBack as error:
-                if error.state not in _DUPLICATE:
-                    raise
+            self._create(schema.SETUP, deadline)
             for (publication,) in self._run(_PUBLICATIONS, deadline):
                 logger.warning(
                     "store.published publication=%s hint=its subscribers stop until they have tenure's new tables, too. "
@@ -104,7 +100,7 @@ class PostgresStore(Store):
                     publication.decode(errors="replace"),
                 )
             return promises
-        name, visible, current = installations[0]
+        name, visible, current, has_outbox = installations[0]
         if visible == b"f":
             raise UsageError(
                 f"tenure's tables are in the schema {name.decode()}, which is not in this connection's search_path",
@@ -115,7 +111,18 @@ class PostgresStore(Store):
                 f"the tables in the schema {name.decode()} were created by an incompatible version of tenure",
                 f"stop all processes and run DROP TABLE IF EXISTS {schema.TABLE_NAMES}, which deletes all leases and records",
             )
+        if has_outbox == b"f":
+            quoted = name.decode().replace('"', '""')
+            self._create(f'SET LOCAL search_path = "{quoted}";{schema.OUTBOX_SETUP}', deadline)
         return promises
+
+    def _create(self, sql: str, deadline: float) -> None:
+        """Another process may be running the same statements."""
+        try:
+            self._run(sql, deadline)
+        except RolledBack as error:
+            if error.state not in _DUPLICATE:
+                raise
 
     def refresh(self, timeout: float) -> Promises:
         (row,) = self._run(settings.QUERY, time.monotonic() + timeout)
