@@ -213,3 +213,26 @@ def test_bad_option_is_refused(tenure_local: tenure.Coordinator, options: dict[s
     tenure.job(tenure_local, "job", each=pages([]), item_concurrency=ITEM_CONCURRENCY_MAX, item_rate=0.001)
     with pytest.raises(tenure.UsageError, match=next(iter(options))):
         tenure.job(tenure_local, "job", **{"each": pages([]), **options})
+
+
+def test_cancelled_loop_keeps_the_steps_of_the_items_that_it_has_left_half_done(
+    tenure_local: tenure.Coordinator,
+) -> None:
+    charged, cancelled = threading.Barrier(2), threading.Event()
+
+    @tenure.job(tenure_local, "job", each=pages(range(4)), item_concurrency=2)
+    def job(run: Run, item: int) -> None:
+        run.step("charge", lambda key: "secret")
+        if charged.wait(20):
+            tenure_local.jobs.cancel("job", "a")
+            cancelled.set()
+        assert cancelled.wait(20)
+        run.step("book", pytest.fail)
+
+    assert job.run("a").state == "cancelled"
+    left = [
+        (work.item, name, step.done, step.result)
+        for work in stored(tenure_local).work
+        for name, step in work.steps.items()
+    ]
+    assert left == [(0, "charge", True, None), (1, "charge", True, None)]

@@ -19,6 +19,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, before_write, pages, states, stored
+from tests.jobs.support_schedules import advance_until
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -318,3 +319,17 @@ def test_worker_that_shuts_down_logs_the_run_that_it_waits_for(
         job._stop_new_runs()
         eventually(lambda: "job.delays_shutdown name=job id=a" in caplog.text, 20)
         hang.over.set()
+
+
+def test_worker_that_shuts_down_during_an_outage_gives_up_its_result(
+    tenure_fake: FakeCoordinator, hang: Hang, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = tenure.job(tenure_fake, "job", lease_time=3600)(lambda run: run.step("mail", hang.in_the_service))
+    with job:
+        job.submit("a")
+        assert hang.began.wait(20)
+        job._stop_new_runs()
+        tenure_fake.lose(stored(tenure_fake).owner.name)  # type: ignore[union-attr]  # it is running
+        with tenure_fake.outage():
+            hang.over.set()
+            advance_until(tenure_fake, lambda: "job.unreported name=job id=a" in caplog.text, 1.0)

@@ -264,13 +264,23 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     items = [work.item for work in record.work if work.item is not None and not record.finished]
     missing = [name for name, step in record.current.steps.items() if step.result_missing]
     calls = status.open_calls(record) if run.doubt is not None else []
+    begun = [
+        (
+            None if work.item is None else item_text(work.item),
+            name,
+            "done" if step.done else "unknown" if step.intents else "not done",
+        )
+        for work in (record.work if run.state == "cancelled" else ())
+        for name, step in work.steps.items()
+    ]
     if args.json:
-        details = {"items_in_progress": items, "missing_results": missing, "unknown_calls": calls}
+        details = {"items_in_progress": items, "steps_begun": begun, "missing_results": missing, "unknown_calls": calls}
         emit_json({**plain(run), **plain(details)})
         return 0
     emit(_runs_table([run]))
     if items:
         emit(f"\nItems in progress: {printable(', '.join(map(item_text, items)))}\n")
+    _section("Steps that it had begun when it was cancelled", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
         title = f"Its last failed attempt, at {moment(status.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))

@@ -36,6 +36,8 @@ ITEM_RATES: Final = (0.001, 1_000_000)
 RESOURCES_MAX: Final = 62
 # A process stops serving a job when this many of its calls hang, or twice as many as run concurrently if that is more.
 ABANDONED_MAX: Final = 20
+# A worker that is shutting down keeps trying to save an outcome for this long, because the backend may be gone for good.
+STOPPING_PATIENCE_S: Final = 15.0
 SLOW_DOWN_MAX_S: Final = 1.0
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """Equal to UTC. A framework recognizes this object, and uses its own time zone instead."""
@@ -177,6 +179,7 @@ class Definition:
         follows_django: ``submit`` follows the transaction that its caller has open in Django.
         tidy_at: when each step with ``connection=`` next looks for old rows, by the monotonic clock.
         warned_steps: the steps of which this process has logged that their result cannot be stored.
+        gives_up_at: see ``keeps_trying``. It is set at the first failed write after ``stopping``.
         started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
         cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
     """
@@ -210,6 +213,7 @@ class Definition:
     tidy_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
+    gives_up_at: float | None = None
     started_at: float | None = None
     cursor_ms: int | None = None
 
@@ -269,6 +273,7 @@ class Definition:
             abandoned=AbandonedCalls(self.abandoned.limit),
             warned_steps=set(),
             tidy_at={},
+            gives_up_at=None,
             started_at=None,
             cursor_ms=None,
         )
@@ -282,6 +287,14 @@ class Definition:
             found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
+
+    def keeps_trying(self) -> bool:
+        """Whether a write that has failed, and that needs no lease, should be repeated."""
+        if not self.stopping.is_set():
+            return True
+        now = self.storage.monotonic()
+        self.gives_up_at = self.gives_up_at or now + STOPPING_PATIENCE_S
+        return now < self.gives_up_at
 
     def new_run(self, id: str) -> StoredRun:
         storage = self.storage

@@ -167,7 +167,7 @@ class StoredRun(Stored):
         unverified: a worker created it from a schedule or a loop, and nobody has checked yet that this worker was still entitled to.
         wake_at: when a scheduled or waiting run is due, or a run in doubt repeats its lookup.
         work: what is in progress, and never empty. A loop has an element for each of its items in progress, in ascending order.
-            A cancelled run keeps the steps whose outcome is unknown.
+            A cancelled run keeps the steps that it had begun, without their results.
         after: the highest item that has ended. Lower ones may still be in ``work``.
         split: an item that the loop has given up, and whose own record may not exist yet.
         misses: how many items in a row were split off.

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
-from tenure.jobs.records import Failure, Owner, Resolution, State, StoredRun, Summary, Work, error_text
+from tenure.jobs.records import Failure, Owner, Resolution, State, Step, StoredRun, Summary, Work, error_text
 from tenure.jobs.values import Item, item_text
 
 Event = Literal[
@@ -295,12 +295,22 @@ def _forgive(run: StoredRun) -> None:
 
 def _finish(run: StoredRun, now: float) -> None:
     """Keep only what prevents the id from running again, and what people want to see."""
-    run.steps_done = [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT]
     works = [*run.work, *(run.split.work if run.split else ())]
-    unknown = [Work(work.item, dict([found])) for work in works if (found := work.open_step())]
-    run.ended, run.args, run.work, run.split = now, [], unknown or [Work()], None
+    if run.state == "cancelled" and (begun := [work for work in works if work.steps]):
+        # An operator may have to complete or undo them by hand.
+        kept = [Work(work.item, {name: _without_result(step) for name, step in work.steps.items()}) for work in begun]
+    else:
+        run.steps_done, kept = (
+            [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT],
+            [Work()],
+        )
+    run.ended, run.args, run.work, run.split = now, [], kept, None
     run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
     run.traceparent = None
+
+
+def _without_result(step: Step) -> Step:
+    return replace(step, result=None, result_missing=False)
 
 
 def summary(run: StoredRun) -> Summary:

@@ -424,11 +424,11 @@ async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
     """A call that was in progress when its run was cancelled may have reported its outcome since."""
     for work in run.work:
         if (found := work.open_step()) is not None:
-            name, step = found
+            step = found[1]
             for intent in list(step.intents):
                 if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
                     step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
-                    run.steps_done += [name] if resolution.done and name not in run.steps_done else []
+                    step.done |= resolution.done
     run.work.sort(key=lambda work: work.open_step() is None)
 
 

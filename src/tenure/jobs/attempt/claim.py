@@ -186,7 +186,7 @@ class Claim:
         self.withdraw(LossReason.RELEASED)
         async with self.writing:
             with self._write():
-                await self.storage.apply(self.run, transition, lambda: True, cause)
+                await self.storage.apply(self.run, transition, self.job.keeps_trying, cause)
             self.settled, self._unwritable = True, "the attempt has ended"
 
     @contextlib.contextmanager

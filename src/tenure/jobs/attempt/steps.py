@@ -453,7 +453,8 @@ class _Call:
                 try:
                     return await write()
                 except CoordinationError as error:
-                    if not (error.retryable or error.applied == "unknown") or storage.monotonic() > until:
+                    passing = error.retryable or error.applied == "unknown"
+                    if not passing or storage.monotonic() > until or not job.keeps_trying():
                         log.error(
                             "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
                             call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
