@@ -12,7 +12,7 @@ import tenure
 from tenure.jobs import Run
 from tenure.jobs.attempt.loops import YIELD_AFTER_S
 from tenure.jobs.health import LATE_S, findings
-from tenure.jobs.records import Registration, StoredRun
+from tenure.jobs.records import Owner, Registration, StoredRun, Work
 from tenure.jobs.status import JobStatus
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, pages, states
@@ -164,3 +164,32 @@ def test_run_that_is_no_longer_wanted_leaves_the_line_for_its_resources(
         lease = coordinator.acquire("a", wait_time=30)
         assert lease is not None
         lease.release()
+
+
+@pytest.mark.parametrize(("parent", "misses", "reported"), [("loop", 0, False), ("loop", 5, True), (None, 0, True)])
+def test_first_retry_that_waits_for_its_turn_is_a_problem_unless_its_loop_succeeds(
+    parent: str | None, misses: int, reported: bool
+) -> None:
+    loop = StoredRun("loop", "a", 1.0, 1, "running", 99.0, loop=True, owner=Owner("worker", 1), items=9, misses=misses)
+    retry = StoredRun(
+        "a", "a", 1.0, 1, "waiting", parent=parent, wake_at=2.0, failing_since=1.0, work=[Work(attempts=1)]
+    )
+    job = JobStatus(Registration("job", "job"), open=[loop, retry])
+    assert ("retrying" in [each.kind for each in findings(job, 100.0)]) == reported
+
+
+@pytest.mark.parametrize("both_waits", [True, False])
+def test_job_with_another_resource_delays_this_one_only_through_a_job_that_waits_for_both(
+    tenure_fake: FakeCoordinator, both_waits: bool
+) -> None:
+    late: list[str] = []
+    tenure.job(tenure_fake, "a", resources=["a"])(print).submit("run")
+    both = tenure.job(tenure_fake, "both", resources=["a", "b"])(lambda run: None)
+    both.submit("run") if both_waits else both.run("run")
+
+    @tenure.job(tenure_fake, "b", resources=["b"], lease_time=3600)
+    def b(run: Run) -> None:
+        tenure_fake.clock.advance(2 * LATE_S)
+        late.extend(each.id for each in tenure_fake.jobs.problems() if each.kind == "overdue")
+
+    assert (b.run("run").state, late) == ("done", [] if both_waits else ["a:overdue"])

@@ -179,7 +179,7 @@ class Definition:
         follows_django: ``submit`` follows the transaction that its caller has open in Django.
         tidy_at: when each step with ``connection=`` next looks for old rows, by the monotonic clock.
         warned_steps: the steps of which this process has logged that their result cannot be stored.
-        gives_up_at: see ``keeps_trying``. It is set at the first failed write after ``stopping``.
+        unwritable_since: since when writes have been failing, once ``stopping`` is set.
         started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
         cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
     """
@@ -213,7 +213,7 @@ class Definition:
     tidy_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
-    gives_up_at: float | None = None
+    unwritable_since: float | None = None
     started_at: float | None = None
     cursor_ms: int | None = None
 
@@ -273,7 +273,7 @@ class Definition:
             abandoned=AbandonedCalls(self.abandoned.limit),
             warned_steps=set(),
             tidy_at={},
-            gives_up_at=None,
+            unwritable_since=None,
             started_at=None,
             cursor_ms=None,
         )
@@ -293,8 +293,8 @@ class Definition:
         if not self.stopping.is_set():
             return True
         now = self.storage.monotonic()
-        self.gives_up_at = self.gives_up_at or now + STOPPING_PATIENCE_S
-        return now < self.gives_up_at
+        since = self.unwritable_since = self.unwritable_since or now
+        return now - since < STOPPING_PATIENCE_S
 
     def new_run(self, id: str) -> StoredRun:
         storage = self.storage

@@ -277,13 +277,18 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     failing = [
         run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
     ]
-    # A worker that was lost once is an ordinary event, and its successor may take long. So may the turn for a first retry.
-    repeated = [
-        run
-        for run in failing
-        if run.current.attempts > 2
-        or (run.state == "waiting" and (run.current.attempts > 1 or (run.wake_at or 0.0) > now))
-    ]
+    healthy_loop = any(run.owner is not None and run.loop and run.items and not run.misses for run in job.open)
+
+    def is_repeated(run: StoredRun) -> bool:
+        if run.state != "waiting":
+            # A worker that was lost once is an ordinary event, and its successor may take long.
+            return run.current.attempts > 2
+        # An item's first retry may only be waiting for a loop that holds the job's resources, and whose items succeed.
+        return not (
+            healthy_loop and run.parent is not None and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now
+        )
+
+    repeated = list(filter(is_repeated, failing))
     since = now - RETRYING_S
     if runs := [
         run for run in repeated if max(run.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)

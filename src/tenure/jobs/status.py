@@ -261,12 +261,19 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
     sharing = [job for job in jobs.values() if job.about.resources]
+    waiting = [job for job in sharing if _has_due_work(job, storage.now())]
     for job in sharing:
         # A job that waits for one resource keeps others from the rest of its own, so its rivals count too.
         own = set(job.about.resources)
-        wanted = {name for each in sharing if own & set(each.about.resources) for name in each.about.resources}
+        wanted = own | {name for each in waiting if own & set(each.about.resources) for name in each.about.resources}
         job.rivals = [_busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)]
     return sorted(jobs.values(), key=lambda job: job.name)
+
+
+def _has_due_work(job: JobStatus, now: float) -> bool:
+    times = [states.ready_at(run) for run in job.open if run.owner is None and not job.control.paused]
+    times += [None if job.next_ms is None else job.next_ms / 1000, 0.0 if job.requested else None]
+    return any(each is not None and each <= now for each in times)
 
 
 def _busy_times(job: JobStatus) -> list[tuple[float, float]]:

@@ -205,6 +205,7 @@ class Claim:
             self._unwritable = "it was cancelled, or another worker has taken over" if changed else str(error)
             raise ClaimLost(self._unwritable) from error
         self.writes += 1
+        self.job.unwritable_since = None
 
     async def is_paused(self) -> bool:
         """Whether operators want this worker to leave the run alone. Raises EndAttempt if they are trying to cancel it."""
