@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -333,3 +334,15 @@ def test_worker_that_shuts_down_during_an_outage_gives_up_its_result(
         with tenure_fake.outage():
             hang.over.set()
             advance_until(tenure_fake, lambda: "job.unreported name=job id=a" in caplog.text, 1.0)
+
+
+def test_attempt_without_a_thread_fails_with_that_error_and_backs_off(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_fake, "job", timeout=600)(lambda run: None)
+    with monkeypatch.context() as patch:
+        patch.setattr("tenure.jobs.attempt.lanes._LaneThread", Mock(side_effect=RuntimeError("can't start new thread")))
+        state = job.run("a")
+    assert (state.state, state.error) == ("waiting", "RuntimeError: can't start new thread")
+    tenure_fake.clock.advance(1)
+    assert job.run("a").state == "done"

@@ -73,9 +73,13 @@ class ThreadLanes:
         return boot_clock()
 
     def start(self, invocation: Invocation) -> None:
-        lane = self._busy[invocation] = (
-            self._idle.pop() if self._idle else _LaneThread(self._name, self._around, self.wake)
-        )
+        try:
+            lane = self._idle.pop() if self._idle else _LaneThread(self._name, self._around, self.wake)
+        except RuntimeError as error:
+            # The process cannot start a thread. As a failed attempt, that is shown and retried after a backoff.
+            invocation.finish(invocation.failure(error))
+            return
+        self._busy[invocation] = lane
         invocation.stack = lambda: _stack_of(lane.thread.ident or 0)
         lane.mailbox.put(invocation)
 
@@ -87,7 +91,8 @@ class ThreadLanes:
             self._woken.get(timeout=seconds)
 
     def collect(self, invocation: Invocation) -> None:
-        lane = self._busy.pop(invocation)
+        if (lane := self._busy.pop(invocation, None)) is None:
+            return
         if invocation.finished:
             self._idle.append(lane)
         else:
