@@ -166,7 +166,9 @@ def test_run_that_is_no_longer_wanted_leaves_the_line_for_its_resources(
         lease.release()
 
 
-@pytest.mark.parametrize(("parent", "misses", "reported"), [("loop", 0, False), ("loop", 5, True), (None, 0, True)])
+@pytest.mark.parametrize(
+    ("parent", "misses", "reported"), [("loop", 0, False), ("loop", 5, True), ("other", 0, True), (None, 0, True)]
+)
 def test_first_retry_that_waits_for_its_turn_is_a_problem_unless_its_loop_succeeds(
     parent: str | None, misses: int, reported: bool
 ) -> None:

@@ -277,16 +277,14 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     failing = [
         run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
     ]
-    healthy_loop = any(run.owner is not None and run.loop and run.items and not run.misses for run in job.open)
+    healthy_loops = {run.id for run in job.open if run.owner is not None and run.items and not run.misses}
 
     def is_repeated(run: StoredRun) -> bool:
         if run.state != "waiting":
             # A worker that was lost once is an ordinary event, and its successor may take long.
             return run.current.attempts > 2
-        # An item's first retry may only be waiting for a loop that holds the job's resources, and whose items succeed.
-        return not (
-            healthy_loop and run.parent is not None and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now
-        )
+        # An item's first retry may only be waiting for its own loop, whose other items succeed.
+        return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
 
     repeated = list(filter(is_repeated, failing))
     since = now - RETRYING_S

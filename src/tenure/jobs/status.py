@@ -271,7 +271,8 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
 
 
 def _has_due_work(job: JobStatus, now: float) -> bool:
-    times = [states.ready_at(run) for run in job.open if run.owner is None and not job.control.paused]
+    """A run in progress counts too, because it may have had to wait before."""
+    times = [states.ready_at(run) for run in job.open if run.owner is not None or not job.control.paused]
     times += [None if job.next_ms is None else job.next_ms / 1000, 0.0 if job.requested else None]
     return any(each is not None and each <= now for each in times)
 
