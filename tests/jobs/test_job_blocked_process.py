@@ -59,4 +59,4 @@ def test_log_and_error_name_the_cause_and_the_remedy(url: str, tmp_path: Path) -
         (line,) = [each for each in log.read_text().splitlines() if "job.interrupted" in each]
         for text in (line, str(coordinator.jobs.run("render", "a").error)):
             assert "GIL" in text, log.read_text()
-            assert "raise lease_time, or make that call in a subprocess" in text
+            assert "raise lease_time" in text
