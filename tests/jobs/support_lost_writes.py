@@ -144,8 +144,12 @@ class Shop:
         found: list[RunState] = []
 
         def settled() -> bool:
-            found[:] = self.runs()
-            return all(run.state in ("failed", "in_doubt") for run in found)
+            # A listing is not a snapshot. If a loop splits off its last item and finishes during one, only the next one has that item.
+            for _ in range(2):
+                found[:] = self.runs()
+                if any(run.state not in ("failed", "in_doubt") for run in found):
+                    return False
+            return True
 
         until(settled, "every run has finished or needs an operator")
         return found
