@@ -16,6 +16,7 @@ from tests.docs.markdown import examples
 from tests.integrations.support import Servers
 from tests.support import eventually
 from tests.support_cluster import free_ports
+from tests.support_services import MailServer
 from tests.web.support_browser import Browser
 
 httpx = pytest.importorskip("httpx")
@@ -209,7 +210,9 @@ def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: 
     pytest.importorskip("fastapi")
     port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"]}
     url = f"http://127.0.0.1:{port}/tenure/"
-    with Servers(tmp_path, files, TENURE_CONNECT="sqlite:///tenure.db", TENURE_ADMIN_PASSWORD="try-it") as servers:
+    variables = {"TENURE_CONNECT": "sqlite:///tenure.db", "TENURE_ADMIN_PASSWORD": "try-it"}
+    with MailServer() as mail, Servers(tmp_path, files, MAIL_SERVER=mail.address, **variables) as servers:
+        mail.start()
         servers.start(f"uvicorn shop:app --port {port}")
         eventually(lambda: serves(url), 60)
         browser.driver.get(url)
@@ -222,4 +225,4 @@ def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: 
         for label in ("billing", "Run now", "Run it"):
             browser.press(label)
         browser.sees("#news", "is requested")
-        servers.wait_for("charged 3")
+        eventually(lambda: len(mail.mails) == 3, 60, "the invoices arrive")
