@@ -119,7 +119,7 @@ def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: s
 @pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(7200)])])
 @pytest.mark.shows("K18")
 def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_runs(
-    target: str, name: str, counts: Counts, count: int
+    target: str, name: str, counts: Counts, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def rows_for_a_new_run(id: str) -> int:
         """It is submitted before the worker starts, so the worker has to find it by a listing."""
@@ -129,6 +129,11 @@ def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_ru
         with one_step(client, name, lambda _: rows.put(counts.rows - before)):
             return rows.get(timeout=20)
 
+    if "://" not in target:
+        # About 89,000 such runs fill the 64 MiB of a Raft group, and ``submit`` is refused at 70 % of that.
+        count = min(count, 50_000)
+        # In a crowded group, a worker also starts to archive finished runs. That reads them all, but is not part of finding a run.
+        monkeypatch.setattr("tenure.jobs.sweep.CROWDED_AT", 1.0)
     with tenure.connect(target) as client:
         add_idle_runs(client, name, range(100))
         few = rows_for_a_new_run("first")
