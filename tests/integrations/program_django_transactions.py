@@ -63,7 +63,7 @@ def plain(run: Any) -> None:
 
 
 @job("surrounded", accept_lost_writes=True)
-@transaction.atomic  # type: ignore[untyped-decorator]
+@transaction.atomic  # type: ignore[untyped-decorator]  # Django has no type hints
 def surrounded(run: Any, passes_connection: bool) -> None:
     run.step("invoice", lambda key: add(run.id), connection=connection if passes_connection else None)
 
@@ -160,7 +160,7 @@ class InProduction(unittest.TestCase):
             ]
 
 
-class InTestCase(TestCase):  # type: ignore[misc]
+class InTestCase(TestCase):  # type: ignore[misc]  # Django has no type hints
     def test_steps_run_in_the_transaction_of_the_test(self) -> None:
         add("fixture")
         for each in (invoice, plain):

@@ -107,7 +107,7 @@ def _apply(
     coordinator: Coordinator,
     args: argparse.Namespace,
     runs: Sequence[RunState],
-    verb: str,
+    outcome: str,
     command: Callable[[RunState], Awaitable[object]],
     line: Callable[[RunState], str],
 ) -> int:
@@ -124,12 +124,12 @@ def _apply(
         raise next(iter(errors.values()))
     done = [run for run in runs if run.id not in errors]
     if args.json:
-        emit_json({verb: [run.id for run in done], "errors": {id: error.detail for id, error in errors.items()}})
+        emit_json({outcome: [run.id for run in done], "errors": {id: error.detail for id, error in errors.items()}})
     else:
         emit("".join(printable(line(run)) + "\n" for run in done) if runs else "there are no such runs\n")
         sys.stderr.writelines(printable(f"tenure: {id}: {error.detail}") + "\n" for id, error in errors.items())
         if errors:
-            sys.stderr.write(f"tenure: {len(done)} of {len(runs)} runs were {verb}\n")
+            sys.stderr.write(f"tenure: {len(done)} of {len(runs)} runs were {outcome}\n")
     return EXIT_PARTLY_DONE if errors else 0
 
 

@@ -46,6 +46,7 @@ class BlockingJobDecorator(Protocol[IsLoop_co]):
 
 
 class AsyncJobDecorator(Protocol[IsLoop_co]):
+    # The first overload overlaps the others on purpose: the arguments of a loop are not those of its function.
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self: AsyncJobDecorator[Literal[True]], function: Callable[..., Awaitable[object]], /

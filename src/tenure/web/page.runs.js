@@ -9,7 +9,7 @@ const failureList = { query: null, answer: null };
 const traceback = (frames, error) => h("code.traceback", frames && `Traceback (most recent call last):\n${frames}`, error && h("b", error));
 
 // Send the command in batches. It stops at the first request that fails, because the next one would probably fail too.
-async function sendBatches(name, runs, body, verb) {
+async function sendBatches(name, runs, body, pastTense) {
   Object.assign(bulk, { name, errors: [] });
   for (let sent = 0; sent < runs.length; sent += BATCH) {
     tell(`${number(sent)} of ${plural(runs.length, "run")} done. Keep this page open.`);
@@ -19,14 +19,14 @@ async function sendBatches(name, runs, body, verb) {
     bulk.errors.push(...errors);
   }
   const done = runs.length - bulk.errors.length;
-  return bulk.errors.length ? `${number(done)} of ${plural(runs.length, "run")} ${verb}. The others are listed with their errors.` : `${plural(done, "run")} ${verb}.`;
+  return bulk.errors.length ? `${number(done)} of ${plural(runs.length, "run")} ${pastTense}. The others are listed with their errors.` : `${plural(done, "run")} ${pastTense}.`;
 }
 
 // The runs are listed before the question, so the command never reaches a run or a call that appears after it.
-function bulkButton(label, filter, verb, question, body) {
+function bulkButton(label, filter, pastTense, question, body) {
   return button(label, () => ask(`api/selection?${new URLSearchParams(filter)}`).then(({ runs, workers }) => {
     if (!runs.length) return tell("There are no such runs any more.");
-    return confirmThen(question(plural(runs.length, "run"), workers), async () => sendBatches(filter.name, runs, body(), verb));
+    return confirmThen(question(plural(runs.length, "run"), workers), async () => sendBatches(filter.name, runs, body(), pastTense));
   }, (error) => tell(error.message)));
 }
 
