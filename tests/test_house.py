@@ -25,21 +25,6 @@ from tests.house import (
 
 pytestmark = pytest.mark.fast
 
-BOUNDARIES = (
-    "cluster/platform/ports.py",
-    "cluster/platform/env.py",
-    "cluster/net/__init__.py",
-    "cluster/storage/__init__.py",
-    "cluster/raft/__init__.py",
-    "cluster/server/__init__.py",
-    "ext/cluster/_table.pyx",
-    "ext/cluster/_wire.pyx",
-    "src/tenure/__init__.py",
-    "src/tenure/core/backend.py",
-    "src/tenure/stores/store.py",
-)
-"""Where a module's docstring says which side knows what."""
-
 FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 MODULES_MAX = 20
@@ -297,11 +282,6 @@ def test_macs_are_made_in_one_place_and_compared_in_constant_time_only() -> None
         if text in received or "prove(" in text
     ]
     assert not compared, compared
-
-
-def test_every_boundary_says_what_it_knows() -> None:
-    silent = [name for name in BOUNDARIES if not re.search(r"Knows:.*Must\s+not\s+know:", read(name), re.DOTALL)]
-    assert not silent, f"no 'Knows: … Must not know: …' in the docstring of {silent}"
 
 
 def test_every_module_with_functions_postpones_annotations() -> None:

@@ -1,4 +1,4 @@
-"""The program of docs/loops.md slows down when Stripe answers with 429, and finishes afterwards."""
+"""The program of docs/jobs/loops.md slows down when Stripe answers with 429, and finishes afterwards."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
 
-(PROGRAM,) = examples("docs/loops.md").values()
+(PROGRAM,) = examples("docs/jobs/loops.md").values()
 ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
 ITEM_CONCURRENCY = 16
 

@@ -1,4 +1,4 @@
-"""The programs of docs/transactions.md run as they stand."""
+"""The programs of docs/jobs/transactions.md run as they stand."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.house import read
 from tests.support_cluster import free_ports
 from tests.support_postgres import running_postgres
 
-EXAMPLES = examples("docs/transactions.md")
+EXAMPLES = examples("docs/jobs/transactions.md")
 DJANGO = """
 import django
 from django.conf import settings
@@ -58,7 +58,7 @@ def test_every_example_is_run_here() -> None:
 
 
 def test_page_shows_the_table_that_tenure_creates() -> None:
-    assert step_table.CREATE in read("docs/transactions.md")
+    assert step_table.CREATE in read("docs/jobs/transactions.md")
 
 
 def test_step_example(tmp_path: Path) -> None:

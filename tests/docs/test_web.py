@@ -1,4 +1,4 @@
-"""The command and the application of docs/web.md serve the page."""
+"""The command and the application of docs/dashboard.md serve the page."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ httpx = pytest.importorskip("httpx")
 
 
 def test_the_mounted_page_asks_for_its_password(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    program = examples("docs/web.md")["mounted"]
+    program = examples("docs/dashboard.md")["mounted"]
     monkeypatch.setenv("VIEWER", "look")
     monkeypatch.setenv("ADMIN", "act")
     tenure_group.start()
@@ -40,7 +40,7 @@ def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_p
         Reader(tmp_path, ports_of(tenure_group)) as reader,
         httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client,
     ):
-        the_one_of([reader.start(typed("docs/web.md", "tenure web") + f" --listen {address}")], "the dashboard is at")
+        the_one_of([reader.start(typed("docs/dashboard.md", "tenure web") + f" --listen {address}")], "the dashboard is at")
         url = f"http://{address}/api/overview"
         for role, password in (("viewer", "look"), ("admin", "act")):
             assert client.get(url, auth=(role, password)).json()["role"] == role

@@ -1,4 +1,4 @@
-"""The dashboard behind the login of a Django, FastAPI or Flask application, as docs/web.md sets it up."""
+"""The dashboard behind the login of a Django, FastAPI or Flask application, as docs/dashboard.md sets it up."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.web.support_browser import Browser
 httpx = pytest.importorskip("httpx")
 pytest.importorskip("starlette")
 
-EXAMPLES = examples("docs/web.md")
+EXAMPLES = examples("docs/dashboard.md")
 PAUSE, ACTS = {"command": "pause", "name": "mail"}, {"X-Tenure": "1"}
 DJANGO = {
     "urls.py": EXAMPLES["django_urls"],
