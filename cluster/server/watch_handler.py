@@ -6,6 +6,7 @@ gone. All watchers of the same names have seen the same events, so each event is
 
 from __future__ import annotations
 
+import functools
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
@@ -34,8 +35,8 @@ class WatchGroup:
         self.prefix = prefix
         self.extended = extended
         self.seen = seen
-        # In order of arrival.
-        self.waiting: dict[Key, None] = {}
+        # The last event that each watcher has received, in order of arrival.
+        self.waiting: dict[Key, int] = {}
 
 
 def _encode(page: Page) -> bytes:
@@ -56,8 +57,8 @@ class WatchHandler(WatchHandlerFields):
         self._of_connection: dict[int, set[bytes]] = {}
         # The group that was checked longest ago comes first.
         self._groups: OrderedDict[tuple[bytes, bool], WatchGroup] = OrderedDict()
-        # Replies that are ready.
-        self._due: deque[tuple[Key, int, bytes]] = deque()
+        # Replies that are ready to be encoded and sent.
+        self._due: deque[tuple[Key, int, Callable[[], bytes]]] = deque()
         self._scheduled = False
 
     def __len__(self) -> int:
@@ -80,7 +81,7 @@ class WatchHandler(WatchHandlerFields):
         if key in self._waiting:
             return replies.bad_request("this watch waits already")
         group = self._group(prefix, extended)
-        group.waiting[key] = None
+        group.waiting[key] = after
         self._waiting[key] = (rid, group)
         self._of_connection.setdefault(number, set()).add(watch_id)
         return None
@@ -157,7 +158,7 @@ class WatchHandler(WatchHandlerFields):
             if self._due:
                 key, rid, reply = self._due.popleft()
                 if self._waiting.get(key, (0, None))[0] == rid:
-                    self._answer(key, reply)
+                    self._answer(key, reply())
             elif (group := self._behind()) is not None:
                 self._check(group)
             else:
@@ -169,8 +170,12 @@ class WatchHandler(WatchHandlerFields):
         page = self._events.page(group.seen, group.prefix, extended=group.extended)
         if page.rows or page.first != group.seen + 1:
             self._disband(group)
-            reply = _encode(page)
-            self._due.extend((key, self._waiting[key][0], reply) for key in group.waiting)
+            encode_from = functools.lru_cache(1)(lambda first: _encode(Page(first, page.last, page.rows)))
+            for key, after in group.waiting.items():
+                # The reply also covers the events for other names that were skipped while the watcher waited.
+                # Otherwise the client would report them as a gap.
+                first = after + 1 if page.first == group.seen + 1 else page.first
+                self._due.append((key, self._waiting[key][0], functools.partial(encode_from, first)))
             self.events_added()
             return
         group.seen = page.last

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 from typing import Any
 
@@ -38,6 +39,19 @@ def test_whoever_watches_is_told_of_everything_from_then_on(ways: Coordinators, 
     assert 0 <= released.cluster_time - granted.cluster_time < STEP_S
     for event in (granted, released):
         assert abs((event.at - datetime.now(timezone.utc)).total_seconds()) < STEP_S
+
+
+def test_events_of_other_names_are_not_reported_as_a_gap(ways: Coordinators, name: str) -> None:
+    with ways.other.watch(f"{name}/mine") as watch:
+        for _ in range(3):
+            # The watcher is waiting on the server while the other name changes.
+            with ThreadPoolExecutor(1) as pool:
+                received = pool.submit(lambda: [watch.next(STEP_S), watch.next(STEP_S)])
+                for each in ("other", "other", "mine"):
+                    lease = ways.one.acquire(f"{name}/{each}")
+                    assert lease is not None
+                    lease.release()
+            assert [event and event.kind for event in received.result()] == ["granted", "released"]
 
 
 def test_the_history_of_a_name_says_who_held_it_and_why_it_changed(ways: Coordinators, form: Form, name: str) -> None:

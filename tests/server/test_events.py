@@ -271,7 +271,7 @@ def test_who_waits_for_the_same_names_costs_one_look_and_is_told_in_slices() -> 
         turns_taken += 1
     assert (desk.looks, turns_taken >= 10) == (2, True)
     assert list(desk.told) == list(range(1, 101))
-    assert all(answer[:3] == [Status.OK, 2, 2] for answer in desk.told.values())
+    assert all(answer[:3] == [Status.OK, 1, 2] for answer in desk.told.values())
     assert len(desk.watches) == 0
 
 
