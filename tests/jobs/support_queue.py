@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.link.request import Request
-from tenure.cluster.client.watch_requests import WatchRequest
+from tenure.cluster.client.link import connection
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op
 from tenure.jobs import states
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.records import Owner
@@ -28,12 +29,20 @@ _namespaces = itertools.count()
 
 
 class Counts:
-    """On Raft, the request that waits for the next notification is its delivery, like a message on a store, and is not counted."""
+    """Counts the requests of all coordinators in this process.
+
+    Attributes:
+        sent: each request, as its kind and its key.
+        rows: the number of records that listings have returned.
+        watches: the requests that wait for a notification on Raft. They deliver notifications, as ``LISTEN`` does on
+            PostgreSQL, so they are not in ``sent``.
+        pings: the heartbeats of connections to Raft nodes. They do not reach the log or the lease table.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sent: list[str] = []
-        self.rows = 0
-        finished, made, pages = StoreLoop.finished, Request.__init__, Access._raw_pages
+        self.rows = self.watches = self.pings = 0
+        finished, pages = StoreLoop.finished, Access._raw_pages
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
             self.sent += [
@@ -42,10 +51,16 @@ class Counts:
             ]
             finished(loop, jobs, answers)
 
-        def count_raft(request: Request, *args: Any, **keywords: Any) -> None:
-            made(request, *args, **keywords)
-            if not isinstance(request, WatchRequest):
-                self.sent.append(type(request).__name__)
+        def count_raft(frame: Any) -> bytes:
+            code, *arguments = frame[-1]
+            if code == Op.RECORD_WATCH:
+                self.watches += 1
+            elif code == Op.PING:
+                self.pings += 1
+            else:
+                keys = [each.decode() for each in arguments if isinstance(each, bytes) and each.startswith(b"job/")]
+                self.sent.append(f"{Op(code).name} {keys[0] if keys else ''}")
+            return pack(frame)
 
         async def count_rows(access: Access, prefix: str) -> Any:
             async for page, last in pages(access, prefix):
@@ -53,7 +68,7 @@ class Counts:
                 yield page, last
 
         monkeypatch.setattr(StoreLoop, "finished", count_store)
-        monkeypatch.setattr(Request, "__init__", count_raft)
+        monkeypatch.setattr(connection, "pack", count_raft)
         monkeypatch.setattr(Access, "_raw_pages", count_rows)
 
     def during(self, seconds: float) -> list[str]:

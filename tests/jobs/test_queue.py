@@ -71,13 +71,13 @@ def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, 
     if count > 1:
         # What fifty idle workers send anyway is the subject of another test.
         costs = [[each for each in cost if not is_idle_traffic(each)] for cost in costs]
-    assert statistics.median(map(len, costs)) <= limit, [kinds(cost) for cost in costs]
+    assert 0 < statistics.median(map(len, costs)) <= limit, [kinds(cost) for cost in costs]
     assert called.empty()
 
 
 def is_idle_traffic(request: str) -> bool:
     return request.endswith(("Refresh ", "job/queue/", "job/control/", "job/worker/", "job/later/", "root")) or any(
-        part in request for part in ("job/.worker/", "Session")
+        part in request for part in ("job/.worker/", "SESSION_RENEW")
     )
 
 
@@ -91,7 +91,7 @@ def test_idle_process_with_a_hundred_jobs_sends_two_requests_per_second(target: 
         counts.during(8.0)
         sent = counts.during(WINDOW_S)
         threads = threading.active_count()
-    assert len(sent) / 2 / WINDOW_S <= 2, kinds(sent)
+    assert 0 < len(sent) / 2 / WINDOW_S <= 2, kinds(sent)
     assert threads < 30
 
 
@@ -113,7 +113,7 @@ def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: s
             sent = counts.during(WINDOW_S)
         finally:
             may_end.set()
-    assert len(sent) / 10 / WINDOW_S <= 2, kinds(sent)
+    assert 0 < len(sent) / 10 / WINDOW_S <= 2, kinds(sent)
 
 
 @pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(7200)])])

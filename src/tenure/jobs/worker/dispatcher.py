@@ -355,7 +355,7 @@ class JobDispatcher:
             self._keep_running("messages", True, lambda: self._watch_messages(after))
         await self._chore("roster", ROSTER_S, self._refresh_roster)
         watched = self.roster.next_worker()
-        self._keep_running("neighbour", watched, lambda: self.roster.watch(watched or ""))
+        self._keep_running("neighbour", watched, lambda: self.roster.watch(watched or "", self._lease_time))
         for served in self._served:
             served.follow(self.storage.control(served.job.name))
         await self._clear_abandoned()

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from tenure.jobs.executor import PROBE_LEASE_S, has_ended
+from tenure.jobs.executor import has_ended
 from tenure.jobs.records import Owner, WorkerRecord
 from tenure.jobs.storage import JobStorage, is_worker_lease
 
@@ -73,9 +73,12 @@ class Roster:
             self._changed(left)
         return self.own in records
 
-    async def watch(self, name: str) -> None:
-        """Return when this worker has died."""
-        while (lease := await self._storage.acquire(name, PROBE_LEASE_S, WATCH_S)) is None:
+    async def watch(self, name: str, lease_time: float) -> None:
+        """Wait until the given worker has died.
+
+        ``lease_time`` is that of this worker's own lease, so that on Raft one session renewal covers both.
+        """
+        while (lease := await self._storage.acquire(name, lease_time, WATCH_S)) is None:
             pass
         lease.release_soon()
         await self._bury(name)
