@@ -1,4 +1,4 @@
-"""Charges 40 customers and mails their receipts, while workers are killed."""
+"""Charge 40 customers and email their receipts while workers are being killed."""
 
 import os
 import time
@@ -16,13 +16,13 @@ CREATE TABLE mails (key TEXT, customer, pid);
 
 
 def charge(customer, key):
-    """Stands for a payment service. It ignores a key that it knows."""
+    """Simulate a payment service that deduplicates charges by idempotency key."""
     sql("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", key, customer, os.getpid())
     time.sleep(0.02)
 
 
 def mail(customer, key):
-    """Stands for a mail server. It sends whatever it gets."""
+    """Simulate a mail server, which does not detect duplicates."""
     sql("INSERT INTO mails VALUES (?, ?, ?)", key, customer, os.getpid())
     time.sleep(0.02)
 
@@ -39,13 +39,16 @@ def work():
         # With a real mail server, open the connection before this step, as welcome_mail.py does.
         run.step("receipt", lambda key: mail(customer, key), retry_on=(ConnectionRefusedError,))
 
-    # Every worker submits it, and it runs once. For each month, give the job cron="0 2 1 * *" instead.
+    # Every worker submits the same id, so there is only one run. To bill monthly, pass cron="0 2 1 * *" instead.
     bill.submit("january")
     tenure.serve(coordinator, bill)
 
 
-def answer_doubts(jobs):
-    """What a person does with ``tenure jobs resolve``, after a look at the mail server's log. Returns whether all runs are done."""
+def resolve_doubts(jobs):
+    """Resolve in-doubt runs from the mail server's log, as an operator would with ``tenure jobs resolve``.
+
+    Returns True once all runs have finished.
+    """
     runs = list(jobs.runs("billing"))
     for state in runs:
         if doubt := state.doubt:
@@ -58,7 +61,7 @@ def show():
     with three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
         workers.kill("SELECT pid FROM charges WHERE customer >= 10")
         workers.kill("SELECT pid FROM mails WHERE customer >= 20")
-        eventually(lambda: answer_doubts(coordinator.jobs), 60, "all customers are billed")
+        eventually(lambda: resolve_doubts(coordinator.jobs), 60, "all customers are billed")
         for table in ("charges", "mails"):
             print(*sql(f"SELECT count(*) || ' {table} for ' || count(DISTINCT customer) || ' customers' FROM {table}"))
 

@@ -1,4 +1,7 @@
-"""Warms each partition of a cache for a new release, while workers are killed. One partition's source is down, and holds up no other."""
+"""Warm each partition of a cache for a new release while workers are being killed.
+
+The data source of one partition is down, which does not block the other partitions.
+"""
 
 import os
 import time
@@ -18,7 +21,7 @@ CREATE TABLE cache (partition, page, pid, PRIMARY KEY (partition, page));
 def work():
     coordinator = tenure.connect()
 
-    # To load a page again does no harm, so this job needs no step.
+    # Loading a page twice is harmless, so this job needs no step.
     @tenure.job(coordinator, "warm", max_attempts=1000, backoff=(0.1, 0.5), concurrency=2)
     def warm(run, partition):
         if sql("SELECT 1 FROM down WHERE name = ?", partition):
@@ -27,7 +30,7 @@ def work():
             time.sleep(0.05)
             sql("INSERT OR REPLACE INTO cache VALUES (?, ?, ?)", partition, page, os.getpid())
 
-    # The ids are remembered for a week. So a worker that starts later warms nothing again.
+    # Run ids are remembered for a week, so a worker that starts later does not warm the cache again.
     for partition in PARTITIONS:
         warm.submit(f"{RELEASE}-{partition}", partition)
     tenure.serve(coordinator, warm)

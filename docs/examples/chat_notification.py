@@ -1,4 +1,4 @@
-"""Posts each problem of your jobs to a chat, once a day for as long as it lasts, while workers are killed."""
+"""Post each job problem to a chat, once a day until it is fixed, while workers are being killed."""
 
 import math
 import os
@@ -10,12 +10,12 @@ from tenure.testing import eventually
 
 SCHEMA = "CREATE TABLE posts (url, text, pid);"
 CHAT_URL = "https://chat.example.com/hooks/operations"
-# A dead man's switch: an outside service that alerts you when these requests stop.
+# A dead man's switch: an external service that alerts you when these requests stop arriving.
 HEARTBEAT_URL = "https://heartbeat.example.com/jobs"
 
 
 def post(url, text):
-    """Stands for requests.post(url, json={"text": text}, timeout=10).raise_for_status()."""
+    """Simulate requests.post(url, json={"text": text}, timeout=10).raise_for_status()."""
     sql("INSERT INTO posts VALUES (?, ?, ?)", url, text, os.getpid())
 
 
@@ -24,7 +24,7 @@ def work():
 
     @tenure.job(coordinator, "chat")
     def chat(run, text):
-        # A repeated message is better than a lost one.
+        # Deliver at least once, because a duplicate message is better than a lost one.
         run.step("post", lambda key: post(CHAT_URL, text), key_ttl=math.inf)
 
     # In production, every=60 is enough.
@@ -33,7 +33,7 @@ def work():
         problems = [problem for problem in coordinator.jobs.problems() if problem.job != "watch"]
         for problem in problems:
             chat.submit(f"{problem.id}:{due.date()}", f"{problem.job}: {problem.message}")
-        # The heartbeat stops if all workers are down, if the store is down, or if the chat does not get its messages.
+        # The heartbeat stops if all workers are down, the backend is down, or chat messages cannot be delivered.
         if not any(problem.job == "chat" for problem in problems):
             post(HEARTBEAT_URL, "ok")
 

@@ -1,4 +1,4 @@
-"""Sends reports on schedules that customers edit at run time, while workers are killed."""
+"""Send reports on schedules that customers edit at run time, while workers are being killed."""
 
 import math
 import os
@@ -20,12 +20,12 @@ CREATE TABLE clock AS SELECT 0 AS now;
 
 
 def now():
-    """Stands for time.time(), so that this example can skip a week."""
+    """Replace time.time() with a simulated clock, so that the example can skip ahead by a week."""
     return sql("SELECT now FROM clock")[0]
 
 
 def send_report(customer, due, key):
-    """Stands for a service that ignores a key that it knows."""
+    """Simulate a service that deduplicates requests by idempotency key."""
     sql("INSERT OR IGNORE INTO reports VALUES (?, ?, ?, ?)", key, customer, due.isoformat(), os.getpid())
     time.sleep(0.1)
 
@@ -35,7 +35,7 @@ def next_time(cron, zone, after):
 
 
 def save_schedule(customer, cron, zone):
-    """Your settings page calls this. It raises for an invalid expression or zone, so the table never contains one."""
+    """Save a schedule from your settings page. Raises if the cron expression or time zone is invalid."""
     sql("INSERT OR REPLACE INTO schedules VALUES (?, ?, ?, ?)", customer, cron, zone, next_time(cron, zone, now()))
 
 
@@ -52,11 +52,11 @@ def work():
         with database() as connection:
             rows = connection.execute("SELECT * FROM schedules WHERE next_run <= ?", [now()]).fetchall()
         for customer, cron, zone, due in rows:
-            # Submit first. After a kill between the two statements, the same id is submitted again, which changes nothing.
+            # Submit before updating the row. After a crash in between, submitting the same id again is a no-op.
             report.submit(f"{customer}-{due}", customer, datetime.fromtimestamp(due, timezone.utc))
             # This catches up on every missed time. To skip them, pass now() instead of due.
             following = next_time(cron, zone, due)
-            # If the customer has edited the row meanwhile, that edit wins.
+            # Update the row only if the customer has not edited it in the meantime.
             unchanged = "customer = ? AND cron = ? AND zone = ? AND next_run = ?"
             sql(f"UPDATE schedules SET next_run = ? WHERE {unchanged}", following, customer, cron, zone, due)
 

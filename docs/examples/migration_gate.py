@@ -1,4 +1,7 @@
-"""Three replicas start together. One migrates and is killed halfway. Another migrates, and then all of them serve."""
+"""Apply a migration exactly once when three replicas start together.
+
+The first replica is killed halfway through. Another one applies the migration, and then all replicas start serving.
+"""
 
 import os
 import time
@@ -17,7 +20,7 @@ CREATE TABLE serving (price);
 
 def migrate():
     sql("INSERT INTO attempts VALUES (?)", os.getpid())
-    # The change and its marker are one transaction. A kill leaves both or neither.
+    # Record the migration in the same transaction as the change, so that a crash leaves both or neither.
     with database() as connection:
         connection.execute("BEGIN IMMEDIATE")
         connection.execute("UPDATE orders SET price = price * 100")
@@ -32,7 +35,8 @@ def is_applied():
 
 def work():
     with tenure.connect() as coordinator:
-        # After a kill the next replica waits until the lease is over. Without these options that takes up to a minute.
+        # After a crash, the next replica may have to wait for the lease to expire. The short lease_time keeps that wait
+        # well below the default of up to a minute.
         gate = tenure.recipes.MigrationGate(
             coordinator, tenure.ElectionOptions(lease_time=2, wait_time=60, auto_extend=True)
         )

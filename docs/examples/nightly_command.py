@@ -1,6 +1,6 @@
-"""Runs a command each night. The command is killed with all its children when it times out, and when its worker dies.
+"""Run a command every night, and kill it and its child processes if it times out or its worker dies.
 
-A worker that is frozen cannot kill anything, so its command may still run beside the next attempt.
+A frozen worker cannot kill its command, so that command may still be running during the next attempt.
 """
 
 import fcntl
@@ -18,7 +18,7 @@ CREATE TABLE outage AS SELECT 1;
 CREATE TABLE starts (worker);
 CREATE TABLE backups (night TEXT PRIMARY KEY);
 """
-# Stands for pg_dump. It hangs during an outage. Its file lock lets this example see whether it is still alive.
+# Simulates pg_dump and hangs during an outage. It holds a file lock so that the example can check if it is running.
 BACKUP = """
 import fcntl, os, sqlite3, sys, time
 path = os.environ["EXAMPLE_DATABASE"]
@@ -29,8 +29,8 @@ if db.execute("SELECT 1 FROM outage").fetchall():
     time.sleep(600)
 db.execute("INSERT OR REPLACE INTO backups VALUES (?)", [sys.argv[1]])
 """
-# A background shell waits until its standard input is closed, and then kills the command's whole process group.
-# The operating system closes that pipe even if the worker gets SIGKILL, so no orphan continues beside the next attempt.
+# A background shell waits for its standard input to close and then kills the command's process group. The operating
+# system closes that pipe even if the worker gets SIGKILL, so the command never outlives its worker.
 WATCHDOG = 'exec 3<&0; (read -r line <&3; kill -s KILL 0) & exec "$@" </dev/null 3<&-'
 
 
@@ -39,7 +39,7 @@ def run_command(run, *command):
     with subprocess.Popen(
         ["sh", "-c", WATCHDOG, "sh", *command], stdin=subprocess.PIPE, start_new_session=True
     ) as child:
-        # The lease ends after the job's timeout, after cancel, and when this worker is cut off.
+        # run.lease.lost is set when the job times out, the run is cancelled or this worker loses its lease.
         while child.poll() is None and not run.lease.lost.wait(0.1):
             pass
     if child.returncode:

@@ -1,4 +1,7 @@
-"""What the examples share: a database, a raft node, three workers, and a way to kill them. Your program needs none of this."""
+"""Shared setup for the examples: a database, a Raft node and three workers that can be killed.
+
+Your own application does not need this module.
+"""
 
 import os
 import sqlite3
@@ -12,24 +15,24 @@ from tenure.testing import NodeGroup, eventually
 
 def database():
     connection = sqlite3.connect(os.environ["EXAMPLE_DATABASE"], timeout=30, isolation_level=None)
-    # The file is thrown away, so nothing needs to wait for the disk.
+    # The database is temporary, so skip fsync.
     connection.execute("PRAGMA synchronous = OFF")
     return closing(connection)
 
 
 def sql(statement, *values):
-    """Run one statement as a transaction, and return the first column."""
+    """Execute one statement in its own transaction and return the first column of the result."""
     with database() as connection:
         return [row[0] for row in connection.execute(statement, values)]
 
 
 def wait_for(query):
-    """Wait until a query gives a value that is true."""
+    """Wait until the query returns a truthy value."""
     eventually(lambda: any(sql(query)), 60, query)
 
 
 class Workers:
-    """Three processes of the program that was started, each with the argument ``work``."""
+    """Worker processes, each of which runs the current example script with the argument ``work``."""
 
     def __init__(self, log):
         self._log = log
@@ -40,7 +43,7 @@ class Workers:
         self._running[process.pid] = process
 
     def kill(self, query):
-        """Wait until a query names the process of a worker. Send it SIGKILL, and start another one."""
+        """Wait until the query returns a worker's pid, then kill that worker with SIGKILL and start a replacement."""
         eventually(lambda: self._running.keys() & sql(query), 60, query)
         self._end(next(pid for pid in sql(query) if pid in self._running))
         print("killed a worker")
@@ -77,5 +80,5 @@ def three_workers(schema):
 
 
 def run(work, show):
-    """A worker calls ``work``. The process that you have started calls ``show``."""
+    """Call ``work`` in a worker process, or ``show`` in the main process."""
     (work if sys.argv[1:] == ["work"] else show)()

@@ -1,4 +1,4 @@
-"""Keeps a sum for each tenant, while tenants come and go and workers are killed."""
+"""Maintain a sales total per tenant while tenants are added and removed and workers are being killed."""
 
 import os
 
@@ -11,10 +11,13 @@ CREATE TABLE tenants (name PRIMARY KEY, active DEFAULT 1, total DEFAULT 0, curso
 CREATE TABLE sales (id INTEGER PRIMARY KEY, tenant, amount);
 INSERT INTO tenants (name) VALUES ('acme'), ('globex');
 """
-# The sum and its cursor move in one statement, so a repeat adds nothing. The token keeps an earlier holder out.
+# One statement updates both the total and the cursor, so no sale is counted twice. The fencing token rejects writes
+# from a previous lease holder.
 ADD_NEXT_SALE = """
 UPDATE tenants SET total = total + sale.amount, cursor = sale.id, token = ?2, pid = ?3
-FROM (SELECT id, amount FROM sales JOIN tenants ON name = tenant WHERE name = ?1 AND id > cursor ORDER BY id LIMIT 1) AS sale
+FROM (
+    SELECT id, amount FROM sales JOIN tenants ON name = tenant WHERE name = ?1 AND id > cursor ORDER BY id LIMIT 1
+) AS sale
 WHERE name = ?1 AND token <= ?2
 """
 

@@ -1,4 +1,7 @@
-"""Delivers the rows of your own table as webhooks, while workers are killed. One receiver always refuses."""
+"""Deliver the rows of an outbox table as webhooks while workers are being killed.
+
+One receiver always responds with 404, so its webhook fails permanently.
+"""
 
 import math
 import os
@@ -33,19 +36,19 @@ def post(url, body, key):
 def work():
     coordinator = tenure.connect()
 
-    # The run is the claim on the row. The job counts the attempts, so the table needs no columns for either.
+    # Each row gets its own run, so the table needs no columns for locking or for counting attempts.
     @tenure.job(coordinator, "webhook", max_attempts=4, backoff=(0.05, 0.2), concurrency=2)
     def deliver(run, pk):
         for url in sql("SELECT url FROM webhooks WHERE id = ? AND NOT sent", pk):
             (body,) = sql("SELECT body FROM webhooks WHERE id = ?", pk)
-            # At least once, always with the same key. The receiver drops the repeats.
+            # Deliver at least once, always with the same idempotency key, so that the receiver can drop duplicates.
             run.step("post", lambda key, url=url, body=body: post(url, body, key), key_ttl=math.inf)
             sql("UPDATE webhooks SET sent = 1 WHERE id = ?", pk)
 
     @tenure.scheduled(coordinator, "outbox", every=1)
     def poll(due):
         for pk in sql("SELECT id FROM webhooks WHERE NOT sent"):
-            # Nothing happens if this row has a run already, even a failed one.
+            # This is a no-op if the row already has a run, even a failed one.
             deliver.submit(str(pk), pk)
 
     tenure.serve(coordinator, deliver, poll)
@@ -70,7 +73,7 @@ class Receiver(BaseHTTPRequestHandler):
             super().handle()
 
     def log_message(self, *args):
-        """Print nothing."""
+        """Suppress the request log."""
 
 
 def show():
@@ -81,7 +84,7 @@ def show():
     ):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         insert, site = "INSERT INTO webhooks (url, body) VALUES (?, ?)", f"http://127.0.0.1:{server.server_port}"
-        # Your program inserts each row in the transaction that makes the order.
+        # A real application would insert each row in the transaction that creates the order.
         for order in range(30):
             sql(insert, f"{site}/shop", f"order {order}")
         workers.kill("SELECT pid FROM received WHERE rowid >= 5")

@@ -1,4 +1,4 @@
-"""Sends a welcome mail, and a reminder three days later, while the mail server is down and workers are killed."""
+"""Send a welcome email and a reminder three days later, despite a mail server outage and killed workers."""
 
 import os
 import time
@@ -20,20 +20,20 @@ CREATE TABLE mails (key TEXT, user, subject, pid);
 
 @contextmanager
 def connect():
-    """Stands for smtplib.SMTP(host, timeout=30)."""
+    """Simulate smtplib.SMTP(host, timeout=30)."""
     if sql("SELECT 1 FROM outage"):
         raise SMTPConnectError(421, "Service not available")
     yield deliver
 
 
 def deliver(user, subject, key):
-    """Stands for sendmail. It sends whatever it gets."""
+    """Simulate sendmail, which does not detect duplicates."""
     sql("INSERT INTO mails VALUES (?, ?, ?, ?)", key, user, subject, os.getpid())
     time.sleep(0.05)
 
 
 def send(run, user, subject):
-    # Connect before the step, where every error is simply retried.
+    # Connect before the step, because errors outside a step are always safe to retry.
     with connect() as sendmail:
         run.step("mail", lambda key: sendmail(user, subject, key), retry_on=(SMTPSenderRefused, SMTPRecipientsRefused))
 
@@ -44,12 +44,12 @@ def work():
     @tenure.job(coordinator, "welcome")
     def welcome(run, user):
         send(run, user, "welcome")
-        # This needs no step, because submitting the same id again changes nothing.
+        # This needs no step, because submitting the same id again is a no-op.
         remind.submit(user, user, delay=timedelta(days=3))
 
     @tenure.job(coordinator, "reminder")
     def remind(run, user):
-        # Decide when the time has come. Then a login does not have to cancel anything.
+        # Check for a login when the reminder is due, so that the login code does not have to cancel the run.
         if not sql("SELECT 1 FROM logins WHERE user = ?", user):
             send(run, user, "reminder")
 
@@ -57,7 +57,11 @@ def work():
 
 
 def finish(jobs, name):
-    """Wait for all runs of a job. A kill during a mail leaves a doubt, which a person resolves from the mail server's log."""
+    """Wait for all runs of a job to finish.
+
+    Killing a worker while it sends an email leaves the run in doubt. Resolve such runs from the mail server's log, as
+    an operator would.
+    """
 
     def resolve_doubts():
         runs = list(jobs.runs(name))
@@ -76,7 +80,7 @@ def show():
     with three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
         jobs = coordinator.jobs
         eventually(lambda: "welcome" in jobs.names(), 60, "a worker has started")
-        # The sign-up page does this. It needs only the job's name.
+        # A sign-up view would make this call, which needs only the job's name and not its code.
         for user in range(20):
             jobs.submit("welcome", user, user)
         eventually(lambda: any(state.error for state in jobs.runs("welcome")), 60, "a mail is refused")
@@ -88,7 +92,7 @@ def show():
         (days,) = {round((state.due - datetime.now(timezone.utc)) / timedelta(days=1)) for state in reminders}
         print(f"{len(reminders)} reminders are due in {days} days")
         sql("INSERT INTO logins VALUES (0), (1), (2), (3), (4)")
-        # Instead of waiting for three days, start them now.
+        # Start the reminders now instead of waiting three days.
         for state in reminders:
             jobs.retry("reminder", state.id)
         workers.kill("SELECT pid FROM mails WHERE subject = 'reminder'")

@@ -1,4 +1,4 @@
-"""The surroundings of the billing examples: the module ``shop``, a Raft node, Stripe and a mail server."""
+"""The environment for the billing examples: a ``shop`` module, a Raft node, a fake Stripe and a mail server."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Shop:
         return worker
 
     def wait_until_billed(self, customers: list[str]) -> None:
-        """Every run has finished, and these are all the payments."""
+        """Wait until all runs have finished and exactly these customers have been charged, once each."""
         jobs = self.coordinator.jobs
         eventually(lambda: self.stripe.charged() == customers, 90, "each customer is charged once")
         eventually(lambda: not list(jobs.runs("billing")), 90, "all runs have finished")
@@ -52,7 +52,7 @@ class Shop:
 
 @contextmanager
 def open_shop(directory: Path, program: str, customers: int) -> Iterator[Shop]:
-    """The program is saved as ``billing.py``. The mail server is not started."""
+    """Set up the environment and save ``program`` as ``billing.py``. The test must start the mail server itself."""
     with (
         running_stripe() as stripe,
         MailServer() as mail,

@@ -1,4 +1,4 @@
-"""Each fragment under "you write here" in docs/coming-from.md runs as it stands."""
+"""Run every code fragment in the "tenure" columns of docs/coming-from/locks.md."""
 
 from __future__ import annotations
 
@@ -13,15 +13,13 @@ import tenure
 from tests.docs.markdown import rows
 from tests.support_cluster import NodeGroup
 
-FRAGMENTS = sorted({code for _, here in rows("docs/coming-from.md") for code in re.findall(r"`([^`]+)`", here)})
+FRAGMENTS = sorted({code for _, here in rows("docs/coming-from/locks.md") for code in re.findall(r"`([^`]+)`", here)})
 NODES = "a:7101,b:7101,c:7101"
-# Celery's decorator, which runs in tests/integrations/test_celery.py.
-FOREIGN = {"@shared_task"}
 OPTIONS = {*inspect.signature(tenure.Coordinator.acquire).parameters, *inspect.signature(tenure.leader_only).parameters}
 
 
 def run(fragment: str, names: dict[str, Any]) -> object:
-    """Add what the table leaves out: the function under a decorator, the block of a ``with``, the call around an option."""
+    """Run a fragment, adding the code that the table omits, such as the function below a decorator."""
     if fragment.startswith("@"):
         return eval(fragment[1:], names)(names["work"])
     if re.match(r"\w+=", fragment):
@@ -32,7 +30,7 @@ def run(fragment: str, names: dict[str, Any]) -> object:
     return None if fragment in OPTIONS else eval(re.sub(r"^\w+ = ", "", fragment), names)
 
 
-def names_of_the_page(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[str, Any]:
+def fragment_globals(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[str, Any]:
     lease, exported = coordinator.acquire("held"), coordinator.acquire("exported")
     assert lease is not None
     assert exported is not None
@@ -55,10 +53,10 @@ def names_of_the_page(coordinator: tenure.Coordinator, stack: ExitStack) -> dict
     }
 
 
-@pytest.mark.parametrize("fragment", [code for code in FRAGMENTS if NODES not in code and code not in FOREIGN])
+@pytest.mark.parametrize("fragment", [code for code in FRAGMENTS if NODES not in code])
 def test_fragment_runs(fragment: str) -> None:
     with tenure.local() as coordinator, ExitStack() as stack:
-        names = names_of_the_page(coordinator, stack)
+        names = fragment_globals(coordinator, stack)
         around = stack.enter_context(names["elector"].leading("around"))
         made = run(fragment, names)
         if isinstance(made, AbstractContextManager) and made is not around:

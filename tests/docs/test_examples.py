@@ -22,7 +22,7 @@ def test_every_example_is_run_here() -> None:
         path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
     ]
     tested = {path.stem.removeprefix("test_").replace("_", "-") for path in files}
-    assert elsewhere <= tested | set(PRINTED), (
+    assert elsewhere <= tested | {Path(page).name for page in PRINTED}, (
         "each page with examples is in test_pages.py, or has a test_….py of its own"
     )
     assert {"electors", "fencing", "security"} <= elsewhere

@@ -1,4 +1,4 @@
-"""The programs in docs/examples start by the lines of docs/situations.md, survive their kills, and print what they should."""
+"""Run the programs in docs/examples with the commands from docs/situations.md, and check their output."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_page_lists_every_example() -> None:
 @pytest.mark.parametrize(
     "program", [pytest.param(each, marks=[pytest.mark.long] if Path(each).stem in LONG else []) for each in PROGRAMS]
 )
-def test_example_survives_its_kills(program: str) -> None:
+def test_example_prints_expected_output(program: str) -> None:
     done = subprocess.run(
         [sys.executable, program], cwd=ROOT, env=environ(), capture_output=True, text=True, check=False
     )

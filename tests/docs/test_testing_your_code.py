@@ -1,4 +1,4 @@
-"""The project of docs/testing-your-code.md passes its own tests, with the plugin as it is installed."""
+"""Run the example tests in docs/testing-your-code.md with the installed pytest plugin."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.testing.support_plugin import run_pytest
 FILE = "docs/testing-your-code.md"
 
 
-def test_the_project_of_the_page_passes_its_tests(tmp_path: Path) -> None:
+def test_example_tests_pass(tmp_path: Path) -> None:
     files = {f"{name}.py": text for name, text in examples(FILE).items()}
     assert set(files) == {"mails.py", "test_mails.py", "jobs.py", "test_jobs.py", "test_group.py"}
     result = run_pytest(tmp_path, files)

@@ -1,4 +1,4 @@
-"""The programs of docs/jobs/transactions.md run as they stand."""
+"""Run the examples in docs/jobs/transactions.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The programs of docs/tutorial.md run as they stand, and show what the page says. Only the shop is quicker."""
+"""Follow docs/tutorial.md step by step, with shorter delays in the simulated shop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_every_program_is_run_here() -> None:
     assert set(EXAMPLES) == {"shop", "billing", "test_billing", "machines"}
 
 
-def bill_through_a_kill(reader: Reader, processes: list[Terminal], run_now: str) -> None:
+def bill_and_kill_worker(reader: Reader, processes: list[Terminal], run_now: str) -> None:
     eventually(lambda: reader.start(run_now).process.wait(60) == 0, 60.0, "the job is registered")
     the_one_of(processes, "customer 2 is charged").end(signal.SIGKILL)
     the_one_of(processes, "customer 20 has a receipt")
@@ -40,36 +40,36 @@ def bill_through_a_kill(reader: Reader, processes: list[Terminal], run_now: str)
     assert len(receipts) == len(set(receipts)) >= 19
 
 
-def test_laptop_bills_through_a_kill_and_shows_it(reader: Reader) -> None:
+def test_billing_survives_kill_on_sqlite(reader: Reader) -> None:
     pytest.importorskip("uvicorn")
     start = typed("docs/tutorial.md", "tenure.db python billing.py")
-    bill_through_a_kill(
+    bill_and_kill_worker(
         reader, [reader.start(start), reader.start(start)], typed("docs/tutorial.md", "tenure jobs run")
     )
     address = f"127.0.0.1:{free_ports(1)[0]}"
     third = f"{start.splitlines()[0]} TENURE_WEB_LISTEN={address}\n"
-    # The exit status is 1 if the kill has left a doubt.
+    # The exit status is 1 if the kill left a run in doubt.
     assert "billing" in reader.run(third + typed("docs/tutorial.md", "tenure jobs list") + " || [ $? = 1 ]")
     reader.start(third + typed("docs/tutorial.md", "tenure web"))
 
-    def answers() -> bool:
+    def dashboard_responds() -> bool:
         with suppress(OSError), urllib.request.urlopen(f"http://{address}/healthz"):
             return True
         return False
 
-    eventually(answers, 30.0, "the page answers")
+    eventually(dashboard_responds, 30.0, "the dashboard responds")
 
 
 @pytest.mark.parametrize("program", ["billing", "machines"])
-def test_its_own_test_passes(reader: Reader, program: str) -> None:
+def test_tutorial_unit_test_passes(reader: Reader, program: str) -> None:
     reader.save("billing.py", EXAMPLES[program])
     reader.save("test_billing.py", EXAMPLES["test_billing"])
     assert "1 passed" in reader.run(typed("docs/tutorial.md", "pytest"))
 
 
-def test_three_machines_bill_through_a_kill(reader: Reader) -> None:
+def test_billing_survives_kill_on_three_nodes(reader: Reader) -> None:
     reader.save("billing.py", EXAMPLES["machines"])
     reader.save("shop.secret", "5e" * 32 + "\n")
     first = re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", typed("docs/tutorial.md", "OWN_ADDRESS"))
     processes = [reader.start(first.replace("7101 python", f"710{number} python")) for number in (1, 2, 3)]
-    bill_through_a_kill(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run billing")
+    bill_and_kill_worker(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run billing")

@@ -1,4 +1,4 @@
-"""Jobs on real servers that are maintained, crash, fail over or are restored. See the table in ``docs/jobs.md``."""
+"""Jobs on real servers that are maintained, crash, fail over or are restored. See ``docs/jobs/restores.md``."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_backups_and_maintenance_of_postgresql(server: DurablePostgres) -> None:
     def maintain() -> None:
         base_backup(server)
         server.tool("pg_dump", server.url)
-        server.ask("VACUUM (FULL, FREEZE, ANALYZE)")
+        server.execute("VACUUM (FULL, FREEZE, ANALYZE)")
 
     check_all_continue(Shop(), f"{server.url}?{GRACE}", maintain)
 
@@ -147,7 +147,7 @@ def test_crash_of_postgresql_while_nothing_is_open_does_not_affect_later_work(se
 
 
 def promote(standby: DurablePostgres) -> None:
-    standby.ask("SELECT pg_promote()")
+    standby.execute("SELECT pg_promote()")
     standby.set("synchronous_standby_names", "")
 
 
@@ -163,7 +163,7 @@ def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
 ) -> None:
     with DurablePostgres(server).running() as standby:
         server.set("synchronous_standby_names", "*")
-        until(lambda: server.ask("SELECT sync_state FROM pg_stat_replication") == [("sync",)], "it is synchronous")
+        until(lambda: server.execute("SELECT sync_state FROM pg_stat_replication") == [("sync",)], "it is synchronous")
         shop, url = Shop(), url_of_both(server, standby)
 
         def switch() -> None:
@@ -186,10 +186,10 @@ def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: 
         check_unkeyed_step_is_refused(url)
 
         def fall_behind() -> None:
-            ((written,),) = server.ask("SELECT pg_current_wal_lsn()::text")
-            until(lambda: standby.ask(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "it has caught up")
+            ((written,),) = server.execute("SELECT pg_current_wal_lsn()::text")
+            until(lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "it has caught up")
             standby.set("primary_conninfo", "")
-            until(lambda: not server.ask("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
+            until(lambda: not server.execute("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
 
         def fail_over() -> None:
             server.stop()
@@ -211,7 +211,7 @@ def restore_base_backup(server: DurablePostgres, new_timeline: bool = False) -> 
         (data / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
         (data / "recovery.signal").touch()
     server.start()
-    until(lambda: server.ask("SELECT pg_is_in_recovery()") == [(False,)], "the recovery has ended")
+    until(lambda: server.execute("SELECT pg_is_in_recovery()") == [(False,)], "the recovery has ended")
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
 
         def back_up() -> None:
             download_backup(redis)
-            redis.ask("SAVE")
+            redis.execute("SAVE")
             follow(replica, redis)
 
         check_all_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", back_up)
@@ -280,7 +280,7 @@ def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
 def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
     with Redis().running() as redis:
         url = f"{redis.url}?{GRACE}"
-        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: redis.ask("SAVE"), redis.restart, survivor)
+        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: redis.execute("SAVE"), redis.restart, survivor)
 
 
 @long
@@ -290,11 +290,11 @@ def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
         def fall_behind() -> None:
             follow(replica, redis)
             # Nothing listens on that port.
-            replica.ask("REPLICAOF", "127.0.0.1", 1)
+            replica.execute("REPLICAOF", "127.0.0.1", 1)
 
         def fail_over() -> str:
             redis.stop()
-            replica.ask("REPLICAOF", "NO", "ONE")
+            replica.execute("REPLICAOF", "NO", "ONE")
             return f"{replica.url}?{GRACE}"
 
         check_keyed_steps_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
@@ -313,9 +313,9 @@ def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
             url = sentinel_url(sentinel)
 
             def cause() -> None:
-                sentinel.ask("SENTINEL", "FAILOVER", "shop")
+                sentinel.execute("SENTINEL", "FAILOVER", "shop")
                 primary = ("SENTINEL", "get-master-addr-by-name", "shop")
-                until(lambda: sentinel.ask(*primary)[1] == str(replica.port), "the replica is the primary")
+                until(lambda: sentinel.execute(*primary)[1] == str(replica.port), "the replica is the primary")
 
         with through(shop, f"{url}?{GRACE}", lambda: None, cause, survivor=True):
             assert {run.job for run in shop.stuck()} - {"unkeyed-nightly"} == {"unkeyed", "unkeyed-loop"}

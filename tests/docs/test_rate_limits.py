@@ -1,8 +1,9 @@
-"""The program of docs/jobs/loops.md slows down when Stripe answers with 429, and finishes afterwards."""
+"""Tests for the examples in docs/jobs/rate-limits.md."""
 
 from __future__ import annotations
 
 import math
+import runpy
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
@@ -11,7 +12,8 @@ import pytest
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
 
-(PROGRAM,) = examples("docs/jobs/loops.md").values()
+EXAMPLES = examples("docs/jobs/rate-limits.md")
+PROGRAM = EXAMPLES["billing"]
 ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
 ITEM_CONCURRENCY = 16
 
@@ -42,9 +44,17 @@ def test_loop_pauses_after_429_without_retry_after(tmp_path: Path) -> None:
         shop.stripe.rate_limit = 0
         shop.reader.run(ONE_ATTEMPT)
         assert shop.coordinator.jobs.run("billing", "january").state == "waiting"
-        # The loop pauses after ten refusals, when the other items in progress have ended.
+        # The loop pauses after ten rejected calls, once the other items in progress have finished.
         assert len(shop.stripe.requests) < 10 + ITEM_CONCURRENCY
 
         shop.stripe.rate_limit = math.inf
         shop.start_worker()
         shop.wait_until_billed(shop.customers)
+
+
+def test_limit_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert set(EXAMPLES) == {"billing", "rate"}
+    program = tmp_path / "rate.py"
+    program.write_text(EXAMPLES["rate"])
+    runpy.run_path(str(program), run_name="__main__")
+    assert capsys.readouterr().out == "mail to ada@example.com\n"

@@ -1,4 +1,4 @@
-"""The programs of docs/jobs.md, with the real Stripe package and SMTP."""
+"""Run the examples in docs/jobs/steps.md with the real Stripe package and SMTP client."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.docs.support_shop import open_shop
 from tests.house import read
 from tests.support import eventually
 
-PROGRAMS = examples("docs/jobs.md")
+PROGRAMS = examples("docs/jobs/steps.md")
 WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{payment}", "{payment.id}")
 
 
@@ -25,13 +25,11 @@ WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{paymen
     ("program", "repeated"),
     [
         pytest.param(PROGRAMS["billing"], [], id="id", marks=pytest.mark.long),
-        # The result cannot be stored, so the successor asks Stripe for it again.
+        # The result cannot be stored, so the next worker repeats the Stripe request to get it.
         pytest.param(WHOLE_OBJECT, ["cus_012"], id="whole-object"),
     ],
 )
-def test_each_receipt_names_its_payment_after_a_kill_between_the_steps(
-    program: str, repeated: list[str], tmp_path: Path
-) -> None:
+def test_receipt_has_payment_id_after_kill_between_steps(program: str, repeated: list[str], tmp_path: Path) -> None:
     assert len(program.splitlines()) < 20
     with open_shop(tmp_path, program, customers=15) as shop:
         shop.mail.start()
@@ -49,9 +47,7 @@ def test_each_receipt_names_its_payment_after_a_kill_between_the_steps(
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("customers", "refused"), [(1, 1), pytest.param(300, 20, marks=pytest.mark.long)])
-def test_all_receipts_are_sent_after_the_mail_server_has_refused_connections(
-    customers: int, refused: int, tmp_path: Path
-) -> None:
+def test_receipts_are_sent_after_mail_server_outage(customers: int, refused: int, tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"], customers) as shop:
         jobs = shop.coordinator.jobs
         shop.start_worker()
@@ -88,7 +84,7 @@ def test_receipt_is_retried_until_the_server_may_have_accepted_it(tmp_path: Path
         assert (shop.mail.faults, shop.mail.recipients()) == ([], ["cus_001@example.com"])
 
 
-def test_unit_test_of_the_page_passes_without_a_server(tmp_path: Path) -> None:
+def test_documented_unit_test_passes_without_server(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"], customers=3) as shop:
         shop.reader.save("test_billing.py", PROGRAMS["test_billing"])
         test = "import test_billing; test_billing.test_each_customer_is_charged_once()"
@@ -97,8 +93,8 @@ def test_unit_test_of_the_page_passes_without_a_server(tmp_path: Path) -> None:
 
 
 @pytest.mark.fast
-def test_page_has_every_state_and_kind_of_problem() -> None:
-    page, diagram = read("docs/jobs.md"), read("docs/images/run-states.svg")
+def test_docs_list_every_state_and_problem_kind() -> None:
+    page, diagram = read("docs/jobs.md") + read("docs/jobs/failed-runs.md"), read("docs/images/run-states.svg")
     assert [
         name for name in (*get_args(State), *PROBLEM_KINDS) if not re.search(rf"^\| [^|]*`{name}`", page, re.M)
     ] == []
