@@ -102,7 +102,7 @@ class Scene(NamedTuple):
 def _prepared(server: Redis | Postgres) -> str:
     connect.prepare(lookup.find(f"{server.url}?grace={GRACE_S}"), 10.0)
     if isinstance(server, Postgres):
-        server.ask("CREATE TABLE locks AS SELECT 0::bigint AS holder, '-infinity'::timestamptz AS until")
+        server.execute("CREATE TABLE locks AS SELECT 0::bigint AS holder, '-infinity'::timestamptz AS until")
     return server.url
 
 
@@ -111,11 +111,11 @@ def _redis(fault: str) -> Iterator[Scene]:
     with Redis().running() as server:
 
         def evict() -> None:
-            server.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1)
-            eventually(lambda: server.ask("DBSIZE") == 0, 5.0, "the keys are evicted")
-            server.ask("CONFIG", "SET", "maxmemory", 0)
+            server.execute("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1)
+            eventually(lambda: server.execute("DBSIZE") == 0, 5.0, "the keys are evicted")
+            server.execute("CONFIG", "SET", "maxmemory", 0)
 
-        faults = {"restart": server.restart, "flush": lambda: server.ask("FLUSHALL"), "evict": evict}
+        faults = {"restart": server.restart, "flush": lambda: server.execute("FLUSHALL"), "evict": evict}
         yield Scene(_prepared(server), server.url, faults[fault])
 
 
@@ -123,14 +123,14 @@ def _redis(fault: str) -> Iterator[Scene]:
 def _redis_failover(old_primary: str) -> Iterator[Scene]:
     with Redis().running() as primary, Redis(f"replicaof 127.0.0.1 {primary.port}").running() as replica:
         url = _prepared(primary)
-        eventually(lambda: replica.ask("DBSIZE") == 1, 20.0, "the replica follows")
+        eventually(lambda: replica.execute("DBSIZE") == 1, 20.0, "the replica follows")
         # From here on it lags.
-        replica.ask("REPLICAOF", "127.0.0.1", 1)
+        replica.execute("REPLICAOF", "127.0.0.1", 1)
 
         def promote() -> None:
             if old_primary == "dies":
                 primary.stop()
-            replica.ask("REPLICAOF", "NO", "ONE")
+            replica.execute("REPLICAOF", "NO", "ONE")
 
         yield Scene(url, replica.url, promote)
 
@@ -162,7 +162,7 @@ def _postgres(fault: str) -> Iterator[Scene]:
             def promote() -> None:
                 server.stop()
                 other.start()
-                other.ask("SELECT pg_promote()")
+                other.execute("SELECT pg_promote()")
 
             # From here on it lags.
             other.stop()

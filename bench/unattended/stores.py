@@ -70,8 +70,8 @@ class PostgreSQL:
         shutil.rmtree(f"{self._primary.home}/backup")
 
     def _vacuum(self, trial: Trial) -> None:
-        self._primary.ask("VACUUM (FREEZE, ANALYZE)")
-        self._primary.ask("VACUUM FULL tenure_documents, tenure_database, tenure_epoch")
+        self._primary.execute("VACUUM (FREEZE, ANALYZE)")
+        self._primary.execute("VACUUM FULL tenure_documents, tenure_database, tenure_epoch")
 
     def _crash(self, trial: Trial) -> None:
         self._primary.stop()
@@ -87,7 +87,7 @@ class PostgreSQL:
     def _switch_over(self, trial: Trial) -> None:
         old, self._primary = self._primary, self._standby
         old.shut_down()
-        self._primary.ask("SELECT pg_promote()")
+        self._primary.execute("SELECT pg_promote()")
         self._standby = self._add_standby(old.port)
 
 
@@ -140,7 +140,7 @@ class Redis:
         return {"restart from an older snapshot": self._restart, "failover to a replica that lags": self._fail_over}
 
     def _restart(self, trial: Trial) -> None:
-        self._primary.ask("SAVE")
+        self._primary.execute("SAVE")
         trial.await_new_order()
         self._primary.stop()
         trial.let_pass(trial.options.outage)
@@ -151,11 +151,11 @@ class Redis:
         old, new = self._primary, self._replica
         await_replica(new, old)
         # With a wrong password the replica cannot reconnect, so it misses the next writes.
-        new.ask("CONFIG", "SET", "masterauth", "wrong")
-        new.ask("CLIENT", "KILL", "TYPE", "master")
+        new.execute("CONFIG", "SET", "masterauth", "wrong")
+        new.execute("CLIENT", "KILL", "TYPE", "master")
         trial.await_new_order()
         old.stop()
-        new.ask("CONFIG", "SET", "masterauth", "")
+        new.execute("CONFIG", "SET", "masterauth", "")
         trial.wait(self._ask_for_failover, "Sentinel has promoted the replica", 0.1)
         old.command = [*old.command[:2], "--replicaof", "127.0.0.1", str(new.port)]
         new.command = new.command[:2]
@@ -165,10 +165,10 @@ class Redis:
 
     def _ask_for_failover(self) -> bool:
         """Return whether Sentinel names the replica as the primary. It refuses the command while a failover is in progress."""
-        if self._sentinel.ask("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(self._replica.port):
+        if self._sentinel.execute("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(self._replica.port):
             return True
         with suppress(self._sentinel.redis.ResponseError):
-            self._sentinel.ask("SENTINEL", "failover", "shop")
+            self._sentinel.execute("SENTINEL", "failover", "shop")
         return False
 
 

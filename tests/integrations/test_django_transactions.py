@@ -49,10 +49,10 @@ def test_transactions_on_postgresql(store: str) -> None:
 @pytest.mark.long
 def test_transactions_on_mariadb() -> None:
     with Mysql("mariadb").running() as server:
-        server.ask("CREATE DATABASE shop")
+        server.execute("CREATE DATABASE shop")
         address: dict[str, Any] = {"host": "127.0.0.1", "port": server.port, "user": "root", "database": "shop"}
         with pytest.importorskip("pymysql").connect(**address) as db, tenure.local() as coordinator:
-            server.ask("CREATE TABLE shop.credits (name text)")
+            server.execute("CREATE TABLE shop.credits (name text)")
             cursor, crashes = db.cursor(), 0
 
             @tenure.job(coordinator, "credit")

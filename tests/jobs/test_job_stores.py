@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tests.jobs.support_jobs import QUICK
 from tests.jobs.support_schedules import NEVER, PATIENCE_S, periodic, problem_ids
 from tests.stores.support_postgresql import DurablePostgres
@@ -47,11 +47,11 @@ def test_full_records_delay_a_step_and_leave_no_doubt(when: str, monkeypatch: py
                 filled.extend(fill(coordinator))
             assert run.step("charge", charge) == "x" * 1000
 
-        async def make_room_during_the_wait(storage: Access, seconds: float) -> None:
+        async def make_room_during_the_wait(storage: BackendAccess, seconds: float) -> None:
             assert len(calls) == (when == "after the call")
             coordinator.records.delete(filled.pop(0))
 
-        monkeypatch.setattr(Access, "sleep", make_room_during_the_wait)
+        monkeypatch.setattr(BackendAccess, "sleep", make_room_during_the_wait)
         assert (job.run("a").state, len(calls), len(filled) > 0) == ("done", 1, True)
 
 
@@ -69,12 +69,12 @@ def test_schedule_resumes_after_postgresql_has_refused_its_role(
         ):
             eventually(lambda: ran, PATIENCE_S)
             caplog.clear()
-            server.ask(f"ALTER ROLE {role} NOLOGIN")
-            server.ask(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'")
+            server.execute(f"ALTER ROLE {role} NOLOGIN")
+            server.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'")
             until = coordinator.monotonic() + refused_s
             eventually(lambda: "job.retry" in caplog.text and coordinator.monotonic() > until, PATIENCE_S)
             count = len(ran)
-            server.ask(f"ALTER ROLE {role} LOGIN")
+            server.execute(f"ALTER ROLE {role} LOGIN")
             eventually(lambda: len(ran) > count + 2, PATIENCE_S)
             eventually(lambda: not problem_ids(coordinator), PATIENCE_S)
     assert ran == sorted(set(ran))

@@ -1,4 +1,4 @@
-"""Takes one name again and again, and notes each moment of its work: ``program_holder.py URL FILE``."""
+"""Repeatedly acquires one lease, and logs timestamps to a file while holding it: ``program_holder.py URL FILE``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def main(url: str, path: str) -> None:
             lease = coordinator.acquire("job", lease_time=LEASE_S, wait_time=5, auto_extend=True)
             with lease or contextlib.nullcontext():
                 for _ in range(30 if lease else 0):
-                    # The time comes before the check, so the lease was certainly held then.
+                    # Take the timestamp before the check, so that the lease was definitely held at that time.
                     now = time.monotonic()
                     assert lease is not None
                     lease.check()

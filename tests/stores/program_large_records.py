@@ -1,4 +1,7 @@
-"""Lists documents through a proxy that sends PostgreSQL's answers in full TLS records, as hosted proxies do. Argument: a URL."""
+"""Lists documents through a proxy that sends PostgreSQL's responses in maximum-size TLS records, as hosted proxies do.
+
+Usage: ``program_large_records.py URL``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Holds ``job`` and writes records under it until it is killed: ``URL burst|items LEASE_TIME``. Prints a line once it is writing."""
+"""Holds the lease ``job`` and writes records under it until killed. It prints a line once it has started writing.
+
+Usage: ``program_writer.py URL burst|items LEASE_TIME``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real etcd, as a store and behind Kubernetes."""
+"""A real etcd server, used both as a store and as the database of the Kubernetes API server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Etcd(Server):
         self.command += ["--listen-peer-urls", self.peer, "--heartbeat-interval=20", "--election-timeout=200"]
         self.command += ["--cert-file=server.pem", "--key-file=server.pem"] * tls
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         if not words:
             return http("GET", f"{self.address}/health", None, self.authority)
         return http("POST", f"{self.address}/v3/{words[0]}", words[1], self.authority)

@@ -1,4 +1,4 @@
-"""Tests that providers share: three processes compete for one name while processes and servers are killed."""
+"""Fault tests shared by all adapters: three processes compete for one lease while processes and servers are killed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Note(NamedTuple):
 
 
 class Holders:
-    """Processes that compete for one name, and the notes that they write while they hold it."""
+    """Processes that compete for one lease, and the timestamps that they log while holding it."""
 
     def __init__(self, url: str, directory: Path, stack: contextlib.ExitStack) -> None:
         self._url, self._stack, self._path = url, stack, directory / "notes"
@@ -48,7 +48,7 @@ class Holders:
         return self.notes()[-1]
 
     def await_all(self) -> None:
-        """Wait until each process has held the name with a new token."""
+        """Wait until every process has held the lease with a new token."""
         known = {note.token for note in self.notes()}
         eventually(
             lambda: len({note.pid for note in self.notes() if note.token not in known}) == HOLDERS,
@@ -59,12 +59,16 @@ class Holders:
     def check(self) -> None:
         notes = self.notes()
         tokens = [note.token for note in notes]
-        assert tokens == sorted(tokens), "a holder worked after its successor had begun, or a token fell"
+        assert tokens == sorted(tokens), "a holder kept working after its successor started, or a token decreased"
         assert len({(note.token, note.pid) for note in notes}) == len(set(tokens)), "two processes had one token"
 
 
-def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object] | None) -> None:
-    """``restart`` kills the server and starts it again at the same URL. A store that can lose writes needs a short ``grace``."""
+def check_mutual_exclusion(url: str, directory: Path, restart: Callable[[], object] | None) -> None:
+    """Check mutual exclusion while holders are killed and frozen, and the server is restarted.
+
+    ``restart`` kills the server and starts it again at the same URL. A store that can lose writes needs a short
+    ``grace``.
+    """
     with contextlib.ExitStack() as stack:
         holders = Holders(url, directory, stack)
         os.kill(holders.await_next().pid, signal.SIGKILL)
@@ -74,23 +78,25 @@ def one_holder_at_a_time(url: str, directory: Path, restart: Callable[[], object
         holders.await_next()
         os.kill(frozen, signal.SIGCONT)
         if restart is not None:
-            # A process that has never been accepted cannot tell every starting server from one that refuses its account.
+            # Let every process connect first. One that has never connected may mistake a starting server's rejection
+            # for a permanent authentication error.
             holders.await_all()
             restart()
         holders.await_all()
     holders.check()
 
 
-def survives_the_loss_of_its_leader(
+def check_leader_failover(
     members: Sequence[Server], leads: Callable[[Any], bool], url: Callable[[str], str], directory: Path
 ) -> None:
     """Kill the leader of a running cluster under load, let it rejoin, and kill the next leader too.
 
     Args:
         members: the servers.
-        leads: asks a member whether it is the leader.
-        url: makes the store's URL from the members' addresses. The first leader comes first, so all processes use it.
-        directory: for the notes.
+        leads: a function that returns whether a member is the leader.
+        url: a function that builds the store URL from the members' addresses. The initial leader is listed first, so
+            that all processes use it.
+        directory: where the holders write their log.
     """
 
     def leader() -> Server:

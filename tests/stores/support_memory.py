@@ -32,19 +32,22 @@ def coordinator(url: str) -> Iterator[tenure.Coordinator]:
 
 
 @pytest.fixture
-def forget(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Gives the store an epoch, and lets it wake no holder. The function empties the store, and starts the next epoch."""
-    epochs, read = [FIRST_EPOCH], MemoryStore.read
-    monkeypatch.setattr(MemoryStore, "read", lambda *asked: read(*asked)._replace(epoch=epochs[-1]))
+def lose_writes(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Return a function that simulates data loss by emptying the store and starting a new epoch.
 
-    def forget() -> None:
+    The fixture also disables notifications, so holders only find out through their own requests.
+    """
+    epochs, read = [FIRST_EPOCH], MemoryStore.read
+    monkeypatch.setattr(MemoryStore, "read", lambda *args: read(*args)._replace(epoch=epochs[-1]))
+
+    def lose_writes() -> None:
         table = MemoryStore(url, lookup.NAMESPACE)._table
         with table.lock:
             table.documents.clear()
             epochs.append(str(len(epochs)))
 
     monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
-    return forget
+    return lose_writes
 
 
 def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
@@ -59,10 +62,10 @@ def run(coordinator: tenure.Coordinator, rule: Callable[[StoreBackend], Rule[Any
     return backend.run(backend.task("test", lambda _: rule(backend), 5.0))
 
 
-def lose_next_answer(
+def lose_next_response(
     monkeypatch: pytest.MonkeyPatch, prefix: str, meanwhile: Callable[[], object] = lambda: None
 ) -> None:
-    """The next swap of such a key happens, and then its connection breaks."""
+    """Apply the next swap of a key with this prefix, but raise a connection error instead of returning its result."""
 
     def swap(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
         answer = real_swap(store, key, *rest)

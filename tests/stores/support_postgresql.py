@@ -1,4 +1,4 @@
-"""Helpers for the tests of the PostgreSQL provider."""
+"""Helpers for the tests of the PostgreSQL adapter."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class DurablePostgres(Postgres):
 
     def new_database(self, options: str = "") -> str:
         name = f"shop_{os.urandom(4).hex()}"
-        self.ask(f"CREATE DATABASE {name} {options}")
+        self.execute(f"CREATE DATABASE {name} {options}")
         return self.url.removesuffix("postgres") + name
 
     def new_role(self, url: str) -> str:
@@ -46,21 +46,21 @@ class DurablePostgres(Postgres):
             return cursor.fetchall() if cursor.description else None
 
     def now(self) -> float:
-        return float(self.ask("SELECT extract(epoch FROM clock_timestamp())")[0][0])
+        return float(self.execute("SELECT extract(epoch FROM clock_timestamp())")[0][0])
 
     def backends(self, condition: str = "true") -> list[int]:
         """Return the process ids of tenure's sessions that meet an SQL condition."""
         query = f"SELECT pid FROM pg_stat_activity WHERE application_name = 'tenure' AND {condition}"
-        return [pid for (pid,) in self.ask(query)]
+        return [pid for (pid,) in self.execute(query)]
 
     def set(self, name: str, value: str) -> None:
-        self.ask(f"ALTER SYSTEM SET {name} = '{value}'")
-        self.ask("SELECT pg_reload_conf()")
-        eventually(lambda: self.ask(f"SHOW {name}") == [(value,)], TIMEOUT_S, f"{name} is {value!r}")
+        self.execute(f"ALTER SYSTEM SET {name} = '{value}'")
+        self.execute("SELECT pg_reload_conf()")
+        eventually(lambda: self.execute(f"SHOW {name}") == [(value,)], TIMEOUT_S, f"{name} is {value!r}")
 
     @contextlib.contextmanager
     def setting(self, name: str, value: str) -> Iterator[None]:
-        ((before,),) = self.ask(f"SHOW {name}")
+        ((before,),) = self.execute(f"SHOW {name}")
         self.set(name, value)
         try:
             yield
@@ -68,7 +68,7 @@ class DurablePostgres(Postgres):
             self.set(name, before)
 
     @contextlib.contextmanager
-    def standby_away(self) -> Iterator[None]:
+    def standby_down(self) -> Iterator[None]:
         """Make commits wait for a synchronous standby that is not connected."""
 
         def commits_wait() -> bool:
@@ -92,12 +92,12 @@ class DurablePostgres(Postgres):
     def crash_one_backend(self) -> None:
         """Kill a backend, so that the server goes through crash recovery without a restart of the postmaster."""
         query = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
-        before = self.ask(query)
+        before = self.execute(query)
         os.kill(before[0][0], signal.SIGKILL)
 
         def recovered() -> bool:
             with contextlib.suppress(self.psycopg.OperationalError):
-                return self.ask(query) not in (before, [])
+                return self.execute(query) not in (before, [])
             return False
 
         eventually(recovered, 30.0, "the server has recovered")
@@ -115,7 +115,7 @@ class DurablePostgres(Postgres):
         finally:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            eventually(lambda: not self.ask("SELECT pid FROM pg_stat_replication"), TIMEOUT_S, f"{name} is gone")
+            eventually(lambda: not self.execute("SELECT pid FROM pg_stat_replication"), TIMEOUT_S, f"{name} is gone")
 
 
 @contextlib.contextmanager

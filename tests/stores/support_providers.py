@@ -1,4 +1,4 @@
-"""What the tests of the further providers share."""
+"""Shared helpers for the tests of the adapters other than PostgreSQL and Redis."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 import tenure
 from tenure.testing import StoreContract
-from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_servers import Server
 from tests.support import eventually
 
@@ -31,7 +31,7 @@ PASSWORD = "hunter2-secret"
 
 
 def certificates(directory: str) -> str:
-    """Write ``ca.crt``, and ``server.pem`` with the key and the certificate for 127.0.0.1. Returns the first one's path."""
+    """Write ``ca.crt``, and ``server.pem`` with a key and certificate for 127.0.0.1. Return the path of ``ca.crt``."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(f"{directory}/ca.crt")
     issued = authority.issue_cert("127.0.0.1")
@@ -61,8 +61,8 @@ def take_and_release(coordinator: tenure.Coordinator) -> None:
     lease.release()
 
 
-def refusal(url: str, kind: type[Exception], timeout: float = 10.0) -> str:
-    """The error that a first lease gets. It must not show the password."""
+def connection_error(url: str, kind: type[Exception], timeout: float = 10.0) -> str:
+    """Return the text of the error that connecting and acquiring a lease raises. Assert that it hides the password."""
     with pytest.raises(kind) as caught, tenure.connect(url, timeout=timeout) as coordinator:
         coordinator.acquire("refused")
     text = f"{caught.value} {caught.value!r}"
@@ -82,7 +82,7 @@ def frozen(server: Server) -> Iterator[None]:
 
 
 def connections_to(server: Server) -> set[int]:
-    """The local ports of this process's connections to a server."""
+    """Return the local ports of this process's connections to a server."""
     ports = set()
     for descriptor in map(int, os.listdir("/dev/fd")):
         with contextlib.suppress(OSError):
@@ -94,18 +94,18 @@ def connections_to(server: Server) -> set[int]:
 
 
 class ServerContract(StoreContract):
-    """The contract, and the faults of a server. The fixture ``server`` has a ``url``."""
+    """Extends ``StoreContract`` with server faults. It needs a ``server`` fixture with a ``url`` attribute."""
 
     restarts = True
     gives_up_s = 2.0
-    # Connections that the client library keeps for itself.
+    # The number of monitoring connections that the client library opens on its own.
     monitors = 0
 
     @pytest.fixture
     def store_url(self, server: Any) -> str:
         return str(server.url)
 
-    def test_call_to_a_frozen_server_ends_and_the_next_one_works(self, server: Any) -> None:
+    def test_call_to_frozen_server_times_out_and_next_call_works(self, server: Any) -> None:
         with self.opened(server.url) as store:
             with frozen(server):
                 began = time.monotonic()
@@ -115,7 +115,7 @@ class ServerContract(StoreContract):
                 assert time.monotonic() - began < self.gives_up_s
             assert store.read("n/a", 10.0).value is None
 
-    def test_connections_are_reused_and_all_but_one_are_closed_when_idle(self, server: Any) -> None:
+    def test_connections_are_reused_and_trimmed(self, server: Any) -> None:
         others = connections_to(server)
         with self.opened(server.url) as store, ThreadPoolExecutor(store.max_connections) as threads:
             list(threads.map(lambda _: store.read("n/a", 10.0), range(40)))
@@ -124,6 +124,6 @@ class ServerContract(StoreContract):
             eventually(lambda: len(connections_to(server) - others) <= 1 + self.monitors, 20.0, "the rest are closed")
             assert store.read("n/a", 10.0).value is None
 
-    def test_one_holder_at_a_time_under_kills_freezes_and_a_restart(self, server: Any, tmp_path: Path) -> None:
+    def test_mutual_exclusion_under_kills_freezes_and_restart(self, server: Any, tmp_path: Path) -> None:
         url = f"{server.url}{'&' if '?' in server.url else '?'}namespace=kills"
-        one_holder_at_a_time(url, tmp_path, server.restart if self.restarts else None)
+        check_mutual_exclusion(url, tmp_path, server.restart if self.restarts else None)

@@ -1,4 +1,4 @@
-"""Redis servers with replicas, Sentinels or in a Cluster, and short forms of a store's calls."""
+"""Redis servers with replicas, with Sentinels or in a Cluster, and shortcuts for calling a store."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def put(store: Store, key: str) -> Seen:
 
 
 def info(server: Redis, section: str) -> dict[str, str]:
-    return dict(line.partition(":")[::2] for line in server.ask("INFO", section).splitlines())
+    return dict(line.partition(":")[::2] for line in server.execute("INFO", section).splitlines())
 
 
 def download_backup(server: Redis) -> None:
@@ -50,22 +50,24 @@ def download_backup(server: Redis) -> None:
 
 
 def follow(replica: Redis, primary: Redis) -> None:
-    replica.ask("REPLICAOF", "127.0.0.1", primary.port)
+    replica.execute("REPLICAOF", "127.0.0.1", primary.port)
     await_replica(replica, primary)
 
 
 def await_replica(replica: Redis, primary: Redis) -> None:
     """Wait until the replica has everything that the primary has now."""
     marker = os.urandom(8).hex()
-    primary.ask("SET", "marker", marker)
-    eventually(lambda: replica.answers() and replica.ask("GET", "marker") == marker, PATIENCE_S, "the replica follows")
+    primary.execute("SET", "marker", marker)
+    eventually(
+        lambda: replica.answers() and replica.execute("GET", "marker") == marker, PATIENCE_S, "the replica follows"
+    )
     online = f"port={replica.port},state=online"
-    eventually(lambda: online in primary.ask("INFO", "replication"), PATIENCE_S, "the replica is online")
+    eventually(lambda: online in primary.execute("INFO", "replication"), PATIENCE_S, "the replica is online")
 
 
 @contextlib.contextmanager
 def watched(sentinels: int = 1) -> Iterator[list[Redis]]:
-    """A primary, its replica, and Sentinels that know both as the service ``shop``."""
+    """Start a primary, a replica, and Sentinels that monitor them as the service ``shop``."""
     with contextlib.ExitStack() as stack:
         primary, replica = (stack.enter_context(Redis().running()) for _ in range(2))
         follow(replica, primary)
@@ -73,7 +75,8 @@ def watched(sentinels: int = 1) -> Iterator[list[Redis]]:
         watchers = [stack.enter_context(Redis(monitor, sentinel=True).running()) for _ in range(sentinels)]
         eventually(
             lambda: all(
-                f"'master-port', '{primary.port}'" in str(each.ask("SENTINEL", "replicas", "shop")) for each in watchers
+                f"'master-port', '{primary.port}'" in str(each.execute("SENTINEL", "replicas", "shop"))
+                for each in watchers
             ),
             PATIENCE_S,
             "the Sentinels know the replica",
@@ -87,19 +90,19 @@ def sentinel_url(*sentinels: Redis) -> str:
 
 @contextlib.contextmanager
 def cluster() -> Iterator[tuple[Any, Any]]:
-    """A Cluster of two primaries. The first has no slot, and the second has them all."""
+    """Start a Cluster of two primaries. The first has no slots, and the second has all of them."""
     buses = free_ports(2)
     with contextlib.ExitStack() as stack:
         empty, full = (
             stack.enter_context(Redis("cluster-enabled yes", f"cluster-port {bus}").running()) for bus in buses
         )
-        full.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
-        empty.ask("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
+        full.execute("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        empty.execute("CLUSTER", "MEET", "127.0.0.1", full.port, buses[1])
         eventually(
             lambda: (
-                all("state:ok" in each.ask("CLUSTER", "INFO") for each in (empty, full))
-                and f":{empty.port}@" in full.ask("CLUSTER", "NODES")
-                and "handshake" not in full.ask("CLUSTER", "NODES")
+                all("state:ok" in each.execute("CLUSTER", "INFO") for each in (empty, full))
+                and f":{empty.port}@" in full.execute("CLUSTER", "NODES")
+                and "handshake" not in full.execute("CLUSTER", "NODES")
             ),
             PATIENCE_S,
             "the Cluster is formed",

@@ -23,7 +23,7 @@ USER = "nobody" if os.getuid() == 0 else None
 
 
 class Server:
-    """One server process, with a port and a directory of its own. ``stop`` ends it at once, without a last write."""
+    """A server process with its own port and directory. ``stop`` kills it without a clean shutdown."""
 
     stop_signal = signal.SIGKILL
     user: str | None = None
@@ -37,12 +37,12 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
         self.command: list[str] = []
 
-    def ask(self, *words: Any) -> Any:
-        """Run one command. Without words, check that the server answers."""
+    def execute(self, *words: Any) -> Any:
+        """Run one command. Without arguments, just check that the server responds."""
 
     def answers(self) -> bool:
         with contextlib.suppress(Exception):
-            self.ask()
+            self.execute()
             return True
         return False
 
@@ -76,7 +76,7 @@ class Server:
 
 @contextlib.contextmanager
 def running_together(servers: Sequence[Server]) -> Iterator[None]:
-    """Launch all servers before waiting for any, because a member of a cluster may need the others to answer."""
+    """Launch all servers before waiting for any, because a cluster member may not respond until the others are up."""
     with contextlib.ExitStack() as stack:
         for server in servers:
             stack.callback(shutil.rmtree, server.home)
@@ -88,7 +88,7 @@ def running_together(servers: Sequence[Server]) -> Iterator[None]:
 
 
 class Postgres(Server):
-    """``primary``: this server is its replica."""
+    """A PostgreSQL server. If ``primary`` is passed, this server is its standby."""
 
     stop_signal, user = signal.SIGQUIT, USER
 
@@ -132,7 +132,7 @@ class Postgres(Server):
             "fsync=off",
         ]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         with self.psycopg.connect(self.url, autocommit=True) as connection:
             cursor = connection.execute(*words or ["SELECT 1"])
             return cursor.fetchall() if cursor.description else None
@@ -147,19 +147,18 @@ class PgBouncer(Server):
         self.url = f"postgresql://shop@127.0.0.1:{self.port}/postgres"
         with open(f"{self.home}/pgbouncer.ini", "w") as file:
             file.write(
-                f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=shop\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
-            )
-            file.write(
-                f"listen_port = {self.port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n"
+                f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=shop\n"
+                f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\n"
+                "unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n"
             )
         self.command = [command, "pgbouncer.ini"]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         self.psycopg.connect(self.url).close()
 
 
 class Redis(Server):
-    """``settings``: lines of its configuration file."""
+    """A Redis, Valkey or Sentinel server. ``settings`` are lines for its configuration file."""
 
     def __init__(self, *settings: str, name: str = "redis-server", sentinel: bool = False) -> None:
         self.redis, command = library("redis", "redis"), program(name.removesuffix("-server"), name)
@@ -170,7 +169,7 @@ class Redis(Server):
             file.write("\n".join(("bind 127.0.0.1", f"port {self.port}", *own, *settings)))
         self.command = [command, "redis.conf", *["--sentinel"] * sentinel]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         connection = self.redis.Connection(
             host="127.0.0.1", port=self.port, protocol=2, decode_responses=True, socket_timeout=5
         )
@@ -182,7 +181,7 @@ class Redis(Server):
 
 
 def running(make: Callable[[], Server]) -> Any:
-    """A fixture for one server that a module's tests share."""
+    """Return a fixture that runs one server for all tests in a module."""
 
     @pytest.fixture(scope="module")
     def server() -> Iterator[Server]:

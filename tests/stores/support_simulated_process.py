@@ -1,4 +1,4 @@
-"""One process of the store simulation: its clocks and timers, the product's parts, and the programs that use them."""
+"""One process in the store simulation: its clocks and timers, the real lease code, and the workloads that use it."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ from tenure.stores.rules.sweep import Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import PendingRequest
 from tenure.stores.tasks import Task
-from tenure.stores.witness import free_names
+from tenure.stores.witness import release_dead_leases
 
 if TYPE_CHECKING:
     from tests.stores.support_simulation import World
 
 START = 1_800_000_000.0
-# By name, the ``max_leaders`` that callers choose from.
+# For each lease name, the values of ``max_leaders`` that clients choose from.
 NAMES = {"one": (1,), "group": (1, 2, 2, 3)}
 BURST = 300
 
 Program = Generator[Any, Any, None]
-"""Yields seconds to sleep, or a task or a list of programs to wait for. It gets the task's value or error."""
+"""A workload. It yields seconds to sleep, or a task or list of programs to wait for, and receives the task's result."""
 
 
 def unique(name: str, token: int) -> int:
-    """Two names may get the same token, but the checks need one number for each lease."""
+    """Return a globally unique id for a lease. The checks need one because tokens are only unique within a name."""
     return token * len(NAMES) + list(NAMES).index(name)
 
 
@@ -61,14 +61,16 @@ class Timer:
 class Loop(StoreLoop):
     process: Process
 
-    def carry(self, jobs: list[PendingRequest]) -> None:
+    def dispatch(self, jobs: list[PendingRequest]) -> None:
         def finish(answers: list[Any]) -> None:
             if not timeout.cancelled:
                 timeout.cancel()
                 self.finished(jobs, answers)
 
         left_s = max(0.0, max(job.until for job in jobs) - self.clock())
-        timeout = self.process.call_later(left_s, finish, [Indeterminate("no answer in time")] * len(jobs))
+        timeout = self.process.call_later(
+            left_s, finish, [Indeterminate("timed out waiting for a response")] * len(jobs)
+        )
         self.process.world.send(self.process, [job.request for job in jobs], finish)
 
     def listen(self) -> None:
@@ -90,7 +92,7 @@ class Waiter:
 
 
 class Process:
-    """``distance_s`` is added to each message's way. Its clock runs up to 0.5 % fast or slow."""
+    """A simulated process with a clock drift of up to 0.5 %. ``distance_s`` is added to the latency of each message."""
 
     def __init__(self, world: World, name: str, distance_s: float, programs: int) -> None:
         self.world, self.name, self.random = world, name, world.random
@@ -103,9 +105,9 @@ class Process:
     def _assemble(self) -> None:
         world = self.world
         target = lookup.find(f"memory:?max_connections={self.random.choice((2, 5, 5))}")
-        self.loop = loop = Loop(self, target)  # type: ignore[arg-type]  # only the part of Timers that stores use
+        self.loop = loop = Loop(self, target)  # type: ignore[arg-type]  # implements only part of Timers
         loop.process, loop.sender._batches = self, world.batches
-        loop.promised(Promises("simulation"))
+        loop.update_promises(Promises("simulation"))
         self.documents = Documents(loop, 0.0, True)
         self.rules = LeaseRules(self.documents, Grace(self.documents, world.grace_s), world.fences)
         timeout_s = self.random.choice((1.0, 5.0)) if world.lossy else 5.0
@@ -114,7 +116,7 @@ class Process:
         Monitor(self.holding)
         loop.listeners = (self.holding.held,)
 
-    # As ``Timers``.
+    # The ``Timers`` interface.
 
     def clock(self) -> float:
         return 1000 + self.world.now * self.rate
@@ -165,18 +167,18 @@ class Process:
     def _call(
         self, about: str, task: Task[Any], must_succeed: Callable[[], bool] = lambda: True
     ) -> Generator[Any, Any, Any]:
-        """Wait for a task, and record its error if the world was healthy."""
+        """Wait for a task, and record a liveness violation if it fails while no faults are being injected."""
         world, began = self.world, self.world.now
         got = yield task
         if isinstance(got, CoordinationError) and began >= world.healthy_at:
             if isinstance(got, (Unavailable, Indeterminate)) and not got.answered:
-                world.stuck.append(f"at {world.now:.2f} {about} reported an outage: {got}")
+                world.liveness_violations.append(f"at {world.now:.2f} {about} reported an outage: {got}")
             elif must_succeed():
-                world.stuck.append(f"at {world.now:.2f} {about} failed: {got}")
+                world.liveness_violations.append(f"at {world.now:.2f} {about} failed: {got}")
         return got
 
     def witness(self, dead: Process) -> None:
-        self.holding.spawn("witness", lambda _: free_names(self.rules, dead.holding.client), self.clock() + 60)
+        self.holding.spawn("witness", lambda _: release_dead_leases(self.rules, dead.holding.client), self.clock() + 60)
 
     def operator(self) -> Program:
         draw, world = self.random, self.world
@@ -185,10 +187,11 @@ class Process:
             if world.fault == "sweep":
                 yield Task(self.loop, "sweep", lambda _: Sweep(self.rules).run(), 1.0)
             elif world.fault != "killed writer" or world.calm:
-                if world.fault == "store forgets" and not world.calm and draw.random() < 0.3:
-                    # The revoked holder may hear of nothing until the store has failed over.
+                if world.fault == "lost writes" and not world.calm and draw.random() < 0.3:
+                    # Cut off a process, so that a revoked holder may not learn of the revocation until after the
+                    # failover.
                     draw.choice(world.processes).cut_off_until = min(world.calm_at, world.now + 0.9)
-                    world.at(0.8, world.forget)
+                    world.at(0.8, world.lose_writes)
                 timeout_s = 1.0 if world.now < world.healthy_at else 5.0
                 revocation = self.holding.revoke(draw.choice(list(NAMES)), None, None, world.force, timeout_s)
                 yield from self._call("a revocation", revocation)
@@ -199,14 +202,14 @@ class Process:
             world.history.call(self.name, "acquire", [name.decode()], max_leaders=spec.max_leaders)
             for name in spec.names
         ]
-        # A caller that does not wait may find a dead waiter or an open transaction in its way.
+        # Failure is acceptable, because a dead waiter or an open transaction can block a client that does not wait.
         got = yield from self._call("an acquisition", self.holding.acquire(spec, self.holding.timeout_s), lambda: False)
         if not isinstance(got, list):
             return []
         for number, lease in zip(numbers, got, strict=True):
             world.history.returned(number, "ok", grants=[[lease.shown, lease.slot, number_of(lease)]])
-            world.told[number_of(lease)] = (lease.shown, world.now)
-            self._look(lease)
+            world.delivered_at[number_of(lease)] = (lease.shown, world.now)
+            self._sample_validity(lease)
         return got
 
     def probe(self, names: tuple[str, ...], wait_s: float) -> Program:
@@ -236,13 +239,13 @@ class Process:
                 yield [self._work(lease, draw.randint(0, 1 if sweeps else 3), began) for lease in leases]
             yield draw.uniform(0.0, 4.0 if sweeps else 0.5)
 
-    def _look(self, lease: StoreLease) -> None:
-        """As a thread of the application would, also while the I/O thread is frozen."""
+    def _sample_validity(self, lease: StoreLease) -> None:
+        """Keep sampling the lease's validity as an application thread would, even while the I/O thread is frozen."""
         left = 0.0 if lease.reason or self.dead else lease.deadline() - self.clock()
         if not self.dead:
             self.world.history.look(self.name, number_of(lease), left > 0, left)
         if left > 0:
-            self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._look, lease))
+            self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._sample_validity, lease))
 
     def _work(self, lease: StoreLease, actions: int, asked_at: float) -> Program:
         draw, world = self.random, self.world
@@ -266,25 +269,30 @@ class Process:
             and asked_at >= world.healthy_at
             and number_of(lease) not in world.revoked
         ):
-            world.stuck.append(f"at {world.now:.2f} a healthy holder lost {lease.shown!r}: {lease.reason}")
+            world.liveness_violations.append(
+                f"at {world.now:.2f} a healthy holder lost {lease.shown!r}: {lease.reason}"
+            )
         lease.give_back()
         if not world.calm and world.lossy and draw.random() < 0.15:
-            # As if it had died.
+            # Abandon the lease without releasing it, as a crashed holder would.
             self.holding.held.remove(lease)
         else:
             release = self.holding.release(lease, Outcome.COMPLETED)
             if world.now >= world.healthy_at:
-                # Like revocations and writes, it must then succeed within the default timeout. The short one only provokes faults.
+                # Without faults, a release must succeed within the default timeout. The shorter timeout is only there
+                # to provoke failures.
                 release.timeout_s, release.until = 5.0, self.loop.clock() + 5.0
             yield from self._call("a release", release)
 
     def _fence(self, lease: StoreLease) -> None:
-        """Begin a fenced transaction, which may outlast the lease or hang for ever."""
+        """Begin a fenced transaction, which may outlast the lease or hang forever."""
         world = self.world
 
         def aborted() -> None:
             if not (lease.over() or self.dead or number_of(lease) in world.revoked):
-                world.wrong.append(f"at {world.now:.4f} a transaction of the live lease {lease.token} was aborted")
+                world.safety_violations.append(
+                    f"at {world.now:.4f} a transaction of the live lease {lease.token} was aborted"
+                )
 
         if not lease.over():
             world.fence(lease.shown, lease.token, aborted)
@@ -293,7 +301,10 @@ class Process:
                 world.at(self.random.uniform(0.0, 1.0), end)
 
     def _write_items(self, lease: StoreLease) -> Program:
-        """Write one record per item, or one checkpoint again and again, for long enough for a call with the default timeout to fail."""
+        """Write records continuously, for longer than the default timeout, so that a starved client would fail.
+
+        The writes go either to one record per item or to a single checkpoint.
+        """
         until, number, step = self.world.now + 7.0, 0, self.random.choice((0, 1, 1))
         while self.world.now < until and not lease.over():
             number += step

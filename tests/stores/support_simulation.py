@@ -1,11 +1,13 @@
-"""Several processes and one store in virtual time. The processes run the real rules, tasks, batches and timers.
+"""Simulates several processes and one store in virtual time, using the real rules, tasks, batching and timers.
 
-A world has two phases. In the first, messages are lost or late, processes are frozen, cut off or killed, and an operator revokes
-leases. Each world also has one fault of its own: see ``FAULTS``. In the second phase the network and the processes are healthy,
-although a wrong clock stays wrong. Safety is checked throughout, and these promises of liveness after the last fault:
+Each simulation has two phases. In the first, messages are lost or delayed, processes are frozen, partitioned or killed,
+and an operator revokes leases. One additional fault from ``FAULTS`` is injected. In the second phase, the network and
+the processes are healthy, although a wrong clock stays wrong. Safety is checked throughout, and the following liveness
+properties are checked after the last fault:
 
-- Every name is granted again within ``REGRANT_S``, and a distant caller that queues for one name or all is served within ``QUEUED_S``.
-- Every revocation and every record write of a healthy holder succeeds, and no error is reported as an outage.
+- Every name is granted again within ``REGRANT_S``, and a distant client that waits for one name or for all of them is
+  served within ``QUEUED_S``.
+- Every revocation and every record write by a healthy holder succeeds, and no error is reported as an outage.
 - No healthy holder loses its lease.
 """
 
@@ -28,27 +30,28 @@ from tests.history.record_checker import check_records
 from tests.history.recorder import Recorder
 from tests.stores.support_simulated_process import NAMES, START, Process, Timer, unique
 
-# In the last two, no message is lost. Holders write one record per item as fast as they can, or hundreds of records concurrently
-# before they are killed. The other callers are up to 80 ms further away.
-FAULTS = ("store's clock", "client's clock", "store forgets", "sweep", "busy holder", "killed writer")
-# A late message may renew the longest lease, and then come a grace period, a dead waiter's turn and a poll.
+# The last two scenarios lose no messages. Instead, holders write records as fast as they can, or are killed with
+# hundreds of writes in flight, while other clients have up to 80 ms more latency.
+FAULTS = ("store's clock", "client's clock", "lost writes", "sweep", "busy holder", "killed writer")
+# The worst case: a delayed message renews the longest lease, followed by a grace period, a dead waiter's turn and one
+# polling interval.
 REGRANT_S = 5.0 + 8.0 + 2.0 + 2.0 + 2.0
-# The same, and then every other caller may be served first.
+# The same, plus time for every other client to be served first.
 QUEUED_S = REGRANT_S + 30.0
-# Messages of the first phase may arrive for so long, and calls may wait for them.
+# Messages from the first phase can still arrive, and delay calls, for this long after it ends.
 AFTERMATH_S = 6.0
-# These limits are smaller than in the product, so that a short history reaches them.
-SHRUNK = {"names.EVENTS_KEPT": 1, "names.SETTLED_AT_A_TIME": 4}
-SHRUNK_FOR_SWEEPS = {"sweep.IDLE_S": 1.5, "grants.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
+# These limits are lowered so that a short simulation reaches them.
+LOWERED_LIMITS = {"names.EVENTS_KEPT": 1, "names.SETTLED_AT_A_TIME": 4}
+LOWERED_SWEEP_LIMITS = {"sweep.IDLE_S": 1.5, "grants.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
 
 
 class World:
-    """The store, the network and the history of one seed.
+    """The simulated store, network and recorded history for one seed.
 
     Attributes:
-        calm_at: when the first phase ends.
-        healthy_at: from when on calls must succeed.
-        stuck: the violations of liveness.
+        calm_at: the time at which the first phase ends.
+        healthy_at: the time from which calls must succeed.
+        stuck: the liveness violations.
     """
 
     def __init__(self, seed: int, fault: str) -> None:
@@ -63,21 +66,21 @@ class World:
         self.epoch = FIRST_EPOCH
         self.documents: dict[str, Document] = {}
         self.earlier: list[dict[str, Document]] = [{}]
-        # The name and token of each open fenced transaction, with what to call if it is aborted.
+        # The abort callback of each open fenced transaction, by name and token.
         self.transactions: dict[tuple[str, int], Callable[[], object]] = {}
         self.history = Recorder(lambda: self.now)
-        # By token: when the store first listed its lease, when it first showed it as over, and when its holder was told.
+        # By token: when the lease first appeared in the store, when it ended there, and when its holder received it.
         self.listed: dict[int, float] = {}
         self.entries: dict[int, StoredHolder] = {}
         self.ended: dict[int, float] = {}
-        self.told: dict[int, tuple[str, float]] = {}
-        # When a record was written, and the name and token of its writer.
+        self.delivered_at: dict[int, tuple[str, float]] = {}
+        # The time of each record write, with the writer's lease name and token.
         self.landed: list[tuple[float, str, int]] = []
-        # By token, when a forced revocation was first written. Its holder may continue until it hears of that.
+        # By token, when a forced revocation was first written. The holder may keep working until it notices.
         self.forced: dict[int, float] = {}
         self.revoked: set[int] = set()
-        self.wrong: list[str] = []
-        self.stuck: list[str] = []
+        self.safety_violations: list[str] = []
+        self.liveness_violations: list[str] = []
         self.probes = {*((name,) for name in NAMES), tuple(NAMES)}
         self._queue: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
@@ -94,7 +97,9 @@ class World:
         return timer
 
     def run(self) -> list[str]:
-        """Returns the violations of safety. Those of liveness are in ``stuck``."""
+        """Run the simulation and return the safety violations. Liveness violations are left in
+        ``liveness_violations``.
+        """
         draw = self.random
         far_s = draw.uniform(0.01, 0.04)
         for distance_s, programs in ((0.0, 2), (far_s, 1), (draw.choice((0.0, far_s)), 1)):
@@ -105,17 +110,19 @@ class World:
             self.at(draw.uniform(0, self.calm_at), self._disturb)
         self.at(self.calm_at, self._probe)
         with contextlib.ExitStack() as stack:
-            for limit, value in (SHRUNK | (SHRUNK_FOR_SWEEPS if self.fault == "sweep" else {})).items():
+            for limit, value in (LOWERED_LIMITS | (LOWERED_SWEEP_LIMITS if self.fault == "sweep" else {})).items():
                 stack.enter_context(mock.patch(f"tenure.stores.rules.{limit}", value))
             while self.now < self.healthy_at + 5.0 or (self.probes and self.now < self.calm_at + QUEUED_S):
                 self.now, _, timer = heapq.heappop(self._queue)
                 if not timer.cancelled:
                     timer.work()
-        self.stuck += [f"a caller that queued for {names} was not served" for names in sorted(self.probes)]
+        self.liveness_violations += [
+            f"a client that queued for {names} was not served" for names in sorted(self.probes)
+        ]
         for name in NAMES:
-            if not any(each == name and 0 <= at - self.calm_at <= REGRANT_S for each, at in self.told.values()):
-                self.stuck.append(f"{name!r} was not granted again")
-        return self._judge()
+            if not any(each == name and 0 <= at - self.calm_at <= REGRANT_S for each, at in self.delivered_at.values()):
+                self.liveness_violations.append(f"{name!r} was not granted again")
+        return self._check_safety()
 
     def start(self, distance_s: float, programs: int) -> Process:
         process = Process(self, next(self._names), distance_s, programs)
@@ -142,11 +149,13 @@ class World:
             self.store_ahead = draw.choice((-3600, -5, 5, 3600))
         elif self.fault == "client's clock":
             process.wall_ahead = draw.choice((-3600, -5, 5, 3600))
-        elif self.fault == "store forgets" and draw.random() < 0.4:
-            self.forget()
+        elif self.fault == "lost writes" and draw.random() < 0.4:
+            self.lose_writes()
 
     def kill(self, process: Process) -> None:
-        """Another process takes its place, and a witness may notice. The operator's process is spared."""
+        """Replace a process with a new one, and sometimes let a witness notice. The operator's process is
+        never killed.
+        """
         if self.calm or process.dead or process is self._operator:
             return
         process.dead = True
@@ -155,8 +164,8 @@ class World:
         if self.random.random() < 0.5:
             self.random.choice(self.processes).witness(process)
 
-    def forget(self) -> None:
-        """The store loses all writes, the last ones, or none."""
+    def lose_writes(self) -> None:
+        """Start a new epoch in which the store has lost all writes, its most recent writes, or none."""
         if not self.calm:
             left = self.random.choice([{}, self.random.choice(self.earlier[-8:]), self.documents])
             self.documents, self.epoch, self.transactions = dict(left), f"epoch {self.now}", {}
@@ -174,7 +183,7 @@ class World:
 
     def send(self, process: Process, requests: list[Any], answer: Callable[[list[Any]], object]) -> None:
         def arrive() -> None:
-            # A batch promises no order.
+            # The requests in a batch may be executed in any order.
             order = self.random.sample(range(len(requests)), len(requests))
             results = {place: self._execute(requests[place]) for place in order}
             if self.fault == "sweep" and not self.calm and self.random.random() < 0.03:
@@ -209,7 +218,7 @@ class World:
             return False, before
         if new is not None and any((key[2:], token) in self.transactions for token in new.fences):
             return False, before._replace(blocked=True)
-        if self.fault == "store forgets":
+        if self.fault == "lost writes":
             self.earlier.append(dict(self.documents))
         if new is None:
             del self.documents[key]
@@ -223,16 +232,16 @@ class World:
                 self.landed.append((self.now, record.name, unique(record.name, record.token)))
         for process in self.processes if new.wake and self.notifies else ():
             if not self._lost():
-                process.call_later(self._delay_s(process), process.loop.heard, key, new.wake)
+                process.call_later(self._delay_s(process), process.loop.on_notification, key, new.wake)
         return True, self._seen(key)
 
     def fence(self, name: str, token: int, aborted: Callable[[], object]) -> None:
-        """As ``tenure_fence``: begin a transaction if the store lists the lease."""
+        """Simulate ``tenure_fence``: begin a transaction if the lease exists in the store."""
         body = decode(NameBody, name, self._seen(f"n/{name}").value)
         if any(each.token == token and not each.ended for each in body.holders):
             self.transactions[name, token] = aborted
 
-    # The checks of safety.
+    # Safety checks.
 
     def _watch(self, name: str, before: NameBody, body: NameBody) -> None:
         holders = {unique(name, each.token): each.slot for each in body.holders}
@@ -244,37 +253,41 @@ class World:
                 self.listed[token], self.entries[token] = self.now, each
                 for former in (self.entries[unique(of, other)] for of, other in self.transactions if of == name):
                     if former.slot == each.slot or 1 in (former.max_leaders, each.max_leaders):
-                        self.wrong.append(
-                            f"at {self.now:.4f} {name!r} was granted beside a transaction of {former.token}"
+                        self.safety_violations.append(
+                            f"at {self.now:.4f} {name!r} was granted during a transaction of {former.token}"
                         )
         for revocation in body.revocations.keys() - before.revocations.keys():
             for token in (unique(name, each) for each in body.revocations[revocation]):
                 self.revoked.add(token)
                 if self.force:
                     self.forced.setdefault(token, self.now)
-        slots = [slot for token, slot in holders.items() if token in self.told]
+        slots = [slot for token, slot in holders.items() if token in self.delivered_at]
         if len(slots) > len(set(slots)):
-            self.wrong.append(f"at {self.now:.4f} the store confirmed two holders of one slot: {holders}")
+            self.safety_violations.append(f"at {self.now:.4f} the store confirmed two holders of one slot: {holders}")
 
-    def _judge(self) -> list[str]:
+    def _check_safety(self) -> list[str]:
         events = self.history.events
-        calls, wrong = read_calls(events), self.wrong
+        calls, safety_violations = read_calls(events), self.safety_violations
         for name in NAMES:
             holds, twice = read_holds({number: call for number, call in calls.items() if call.names == [name]}, events)
             ordered = [holds[token] for token in sorted(holds)]
             for hold in ordered:
                 hold.held_at = min(hold.held_at, self.forced.get(hold.token, hold.held_at))
-            wrong += twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
-        if self.fault != "store forgets":
+            safety_violations += (
+                twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
+            )
+        if self.fault != "lost writes":
             # The holders of a group may write one record in any order of their tokens.
-            wrong += check_records(call for call in calls.values() if call.names[0].startswith("one/"))
+            safety_violations += check_records(call for call in calls.values() if call.names[0].startswith("one/"))
             for at, name, token in self.landed:
                 if at > self.ended.get(token, at) and any(
                     each == name
-                    and told < at
+                    and delivered_at < at
                     and self.listed.get(successor, 0) >= self.ended[token]
                     and successor != token
-                    for successor, (each, told) in self.told.items()
+                    for successor, (each, delivered_at) in self.delivered_at.items()
                 ):
-                    wrong.append(f"a write under token {token} landed at {at:.4f}, after its successor had begun")
-        return wrong
+                    safety_violations.append(
+                        f"a write under token {token} landed at {at:.4f}, after its successor had begun"
+                    )
+        return safety_violations

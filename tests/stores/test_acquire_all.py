@@ -13,7 +13,7 @@ from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules.bodies import NameBody, StoredHolder
 from tenure.stores.rules.names import NAMES
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import held, lose_next_answer, real_swap, run
+from tests.stores.support_memory import held, lose_next_response, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
@@ -23,7 +23,7 @@ CLIENT = "this-process"
 
 @pytest.fixture
 def witnessed(coordinator: Any) -> None:
-    """Give the process the id by which a witness would free its names."""
+    """Set the client id by which a witness would release this process's leases."""
     coordinator._backend._holding.client = CLIENT
 
 
@@ -53,7 +53,7 @@ def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordina
     def keep_busy(name: str) -> None:
         while not stop.is_set():
             with held(coordinator, name, wait_time=30):
-                # Release the name only when somebody is waiting for it.
+                # Release the lease only when another client is waiting, so that it is never free.
                 eventually(lambda: stop.is_set() or coordinator.state(name).waiters, 30)
 
     with ThreadPoolExecutor(4) as threads:
@@ -70,7 +70,7 @@ def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordina
             user.result()
 
 
-def test_keeps_a_name_for_longer_than_its_lease_time(coordinator: tenure.Coordinator) -> None:
+def test_renews_earlier_name_while_waiting(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "b"):
             waiting = waiting_for_b(coordinator, threads, lease_time=1)
@@ -92,14 +92,14 @@ def test_lease_times_count_from_the_last_grant(coordinator: tenure.Coordinator) 
         assert coordinator.monotonic() - released_at > 0.7
 
 
-def test_frees_its_names_when_the_wait_time_ends(coordinator: tenure.Coordinator) -> None:
+def test_releases_names_when_wait_time_expires(coordinator: tenure.Coordinator) -> None:
     with held(coordinator, "b"):
         assert coordinator.acquire_all(["a", "b"], wait_time=0.1, min_lease_time=60) is None
         assert coordinator.state("b").waiters == 0
         held(coordinator, "a")
 
 
-def test_starts_again_if_a_name_is_revoked_while_it_waits(coordinator: tenure.Coordinator) -> None:
+def test_starts_over_if_name_is_revoked_while_waiting(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "b"):
             waiting = waiting_for_b(coordinator, threads, lease_time=1)
@@ -111,7 +111,7 @@ def test_starts_again_if_a_name_is_revoked_while_it_waits(coordinator: tenure.Co
 
 @pytest.mark.usefixtures("witnessed")
 @pytest.mark.parametrize("options", [{"min_lease_time": HOUR}, {"free_early": False}])
-def test_process_that_dies_while_it_waits_blocks_no_name(
+def test_process_that_dies_while_waiting_blocks_no_names(
     coordinator: tenure.Coordinator, options: dict[str, Any]
 ) -> None:
     with ThreadPoolExecutor(1) as threads, held(coordinator, "b"):
@@ -168,7 +168,7 @@ def test_confirms_earlier_names_after_a_connection_error(
             revoked.append(token_of(operator, "a"))
             operator.revoke("a", force=True)
 
-        lose_next_answer(monkeypatch, NAMES + "b", lambda: threads.submit(revoke).result())
+        lose_next_response(monkeypatch, NAMES + "b", lambda: threads.submit(revoke).result())
         leases = coordinator.acquire_all(["a", "b"], lease_time=HOUR, timeout=30)
         assert leases is not None
         assert leases[0].token == token_of(operator, "a") != revoked[0]

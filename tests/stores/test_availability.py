@@ -1,4 +1,4 @@
-"""Nothing blocks a name, and healthy holders keep theirs: against real PostgreSQL and Redis servers."""
+"""Leases never stay blocked, and healthy holders keep them. These tests use real PostgreSQL and Redis servers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def distant(server: Any, url: str, round_trip_s: float) -> Iterator[str]:
 
 @contextlib.contextmanager
 def writer(url: str, mode: str, lease_time: float) -> Iterator[subprocess.Popen[bytes]]:
-    """A process that writes records under the lease ``job``, and that no witness watches."""
+    """Run a process that writes records under the lease ``job``, with early release on process death disabled."""
     command = [sys.executable, str(Path(__file__).with_name("program_writer.py")), url, mode, str(lease_time)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, "TENURE_WITNESS": "0"}) as process:
         try:
@@ -75,7 +75,7 @@ def stored(url: str) -> NameBody:
 
 
 def expire_soon(coordinator: tenure.Coordinator) -> None:
-    """Shorten the stored leases of ``job``. A lease that was short from the start could be lost on a busy machine."""
+    """Shorten the stored leases of ``job``. A lease that started out short could expire too early on a busy machine."""
     backend: Any = coordinator._backend
 
     def edit(draft: Draft[NameBody]) -> None:
@@ -85,7 +85,7 @@ def expire_soon(coordinator: tenure.Coordinator) -> None:
 
 
 def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list that gets the size of each batch from now on."""
+    """Return a list to which the size of every subsequent batch is appended."""
     provider, sizes = lookup.find(url).provider, []
     many = provider.many
 
@@ -97,7 +97,7 @@ def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-def test_writer_that_is_killed_in_a_burst_leaves_little_to_settle(server: Any, url: str) -> None:
+def test_killed_writer_leaves_bounded_pending_writes(server: Any, url: str) -> None:
     with distant(server, url, 0.002) as far:
         with writer(far, "burst", 600.0):
             pass
@@ -122,9 +122,7 @@ def test_burst_of_writes_finishes_and_keeps_the_lease(url: str) -> None:
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_distant_caller_gets_through_to_a_name_whose_holder_writes_all_the_time(
-    server: Any, url: str, force: bool
-) -> None:
+def test_distant_client_is_not_starved_by_busy_holder(server: Any, url: str, force: bool) -> None:
     with writer(url, "items", 600.0), distant(server, url, 0.02) as far, tenure.connect(far) as coordinator:
         elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(wait_time=0.1))
         runs: list[int] = []
@@ -133,7 +131,7 @@ def test_distant_caller_gets_through_to_a_name_whose_holder_writes_all_the_time(
         assert coordinator.revoke("job", force=force) == 1
 
 
-def test_write_without_an_answer_does_not_delay_renewals(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_write_does_not_delay_renewals(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     provider, hanging, over = lookup.find(url).provider, threading.Event(), threading.Event()
     many = provider.many
 
@@ -171,7 +169,7 @@ def test_revoked_holder_writes_its_last_checkpoint(url: str) -> None:
             coordinator.records.put("checkpoint", b"late", lease=lease)
 
 
-def test_concurrent_calls_share_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_calls_are_batched(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def burst() -> None:
         async with await tenure.aio.connect(url, timeout=30) as coordinator:
             leases = await asyncio.gather(*(coordinator.acquire(f"job-{number}") for number in range(200)))
@@ -183,9 +181,7 @@ def test_concurrent_calls_share_requests(url: str, monkeypatch: pytest.MonkeyPat
     assert len(sizes) < sum(sizes) / 3
 
 
-def test_long_queue_in_one_process_does_not_slow_the_hand_over(
-    server: Any, url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_long_queue_in_one_process_needs_few_requests(server: Any, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def backlog(far: str) -> None:
         async with await tenure.aio.connect(far, timeout=30) as coordinator:
 
@@ -202,7 +198,7 @@ def test_long_queue_in_one_process_does_not_slow_the_hand_over(
     assert sum(sizes) < 150 * 8
 
 
-def test_holders_of_one_group_share_their_renewals(server: Any, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewals_in_one_group_are_combined(server: Any, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def crowd(far: str) -> None:
         async with await tenure.aio.connect(far) as coordinator:
             # When the listener connects, it checks every lease that is held. Those reads must not be counted.

@@ -1,4 +1,4 @@
-"""What only happens on a store: lost answers, damaged documents, dead waiters, sweeping, and passwords in URLs."""
+"""Store-specific behavior: lost responses, corrupt documents, dead waiters, data loss, and passwords in URLs."""
 
 from __future__ import annotations
 
@@ -24,59 +24,59 @@ from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import forget as forget
-from tests.stores.support_memory import held, lose_next_answer, real_swap, run
+from tests.stores.support_memory import held, lose_next_response, real_swap, run
+from tests.stores.support_memory import lose_writes as lose_writes
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
 
-def test_lost_answer_of_a_grant_is_settled(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    lose_next_answer(monkeypatch, "n/")
+def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    lose_next_response(monkeypatch, "n/")
     lease = held(coordinator)
     assert [period.token for period in coordinator.lease_history("job")] == [lease.token]
 
 
-def test_grant_that_was_revoked_before_its_caller_heard_of_it_is_not_used(
+def test_grant_revoked_before_delivery_is_not_used(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tenure.connect(url) as operator:
-        lose_next_answer(monkeypatch, "n/", lambda: operator.revoke("job"))
+        lose_next_response(monkeypatch, "n/", lambda: operator.revoke("job"))
         held(coordinator).verify()
 
 
-def test_repeated_release_and_revocation_spare_the_successor(
+def test_retried_release_and_revoke_do_not_affect_successor(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tenure.connect(url) as other:
         first, successors = held(coordinator), []
-        lose_next_answer(monkeypatch, "n/", lambda: successors.append(held(other)))
+        lose_next_response(monkeypatch, "n/", lambda: successors.append(held(other)))
         assert first.release()
         successors[0].verify()
-        lose_next_answer(monkeypatch, "n/", lambda: successors.append(held(other)))
+        lose_next_response(monkeypatch, "n/", lambda: successors.append(held(other)))
         assert coordinator.revoke("job", force=True) == 1
         assert [lease.release() for lease in successors] == [False, True]
 
 
-def test_further_write_after_the_release_is_refused(coordinator: tenure.Coordinator) -> None:
+def test_write_after_release_is_rejected(coordinator: tenure.Coordinator) -> None:
     with held(coordinator) as lease:
         coordinator.records.put("key", b"first", lease=lease)
     with pytest.raises(tenure.FencedError):
         coordinator.records.put("key", b"second", lease=lease)
 
 
-def test_repeated_write_happens_once(
+def test_retried_write_is_applied_once(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tenure.connect(url) as other:
-        lose_next_answer(monkeypatch, "r/", lambda: other.records.put("key", b"later"))
+        lose_next_response(monkeypatch, "r/", lambda: other.records.put("key", b"later"))
         assert coordinator.records.put("key", b"first", expected_version=0).value == b"first"
-        lose_next_answer(monkeypatch, "r/", lambda: [other.records.put("key", b"later") for _ in range(8)])
+        lose_next_response(monkeypatch, "r/", lambda: [other.records.put("key", b"later") for _ in range(8)])
         with pytest.raises(tenure.Indeterminate):
             coordinator.records.put("key", b"second")
         assert [record.value for _, record in other.records.list()] == [b"later"]
 
 
-def test_further_write_of_a_record_is_one_request(
+def test_second_write_to_record_takes_one_request(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
@@ -85,16 +85,16 @@ def test_further_write_of_a_record_is_one_request(
 
     def counted(jobs: list[Any]) -> None:
         asked.extend(job.request.key for job in jobs if not job.owner.background)
-        loop.carry(jobs)
+        loop.dispatch(jobs)
 
     first = coordinator.records.put("key", b"first", lease=lease)
-    monkeypatch.setattr(loop.sender, "_carry", counted)
+    monkeypatch.setattr(loop.sender, "_dispatch", counted)
     coordinator.records.put("key", b"second", lease=lease, expected_version=first.version)
     assert asked == ["r/key"]
 
 
 @pytest.mark.parametrize("renewed", [False, True])
-def test_further_write_is_refused_after_a_forced_revocation(
+def test_second_write_is_rejected_after_forced_revocation(
     coordinator: tenure.Coordinator, url: str, renewed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "NOTE_S", 60.0)
@@ -109,10 +109,10 @@ def test_further_write_is_refused_after_a_forced_revocation(
         coordinator.records.put("key", b"second", lease=lease)
 
 
-def test_forced_revocation_stops_a_holder_whose_write_overtakes_it(
+def test_forced_revocation_stops_holder_with_concurrent_write(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The holder's write changes the record's version, but its next write builds on that version."""
+    """The concurrent write changes the record's version, but that alone would not stop the holder's next write."""
     monkeypatch.setattr(records, "NOTE_S", 60.0)
     monkeypatch.setattr(StoreLoop, "listen", lambda _: None)
     lease = held(coordinator, lease_time=600)
@@ -131,10 +131,10 @@ def test_forced_revocation_stops_a_holder_whose_write_overtakes_it(
         coordinator.records.put("key", b"third", lease=lease)
 
 
-def test_new_epoch_is_dated_by_the_first_answer_that_shows_it(url: str, forget: Callable[[], None]) -> None:
+def test_new_epoch_is_recorded_on_first_response(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(f"{url}?grace=0") as coordinator:
         held(coordinator).release()
-        forget()
+        lose_writes()
         coordinator.records.get("anything")
         eventually(lambda: coordinator.history_began(2**53) > 0, 5.0, "the epoch is recorded")
         record = coordinator.records.put("key", b"")
@@ -146,7 +146,7 @@ def test_new_epoch_is_dated_by_the_first_answer_that_shows_it(url: str, forget: 
     ("error", "from_the_start"),
     [(AuthenticationError("no"), False), (AuthenticationError("no"), True), (tenure.UsageError("denied"), False)],
 )
-def test_schedule_resumes_after_the_store_refused_the_account(
+def test_schedule_resumes_after_authentication_error(
     url: str, monkeypatch: pytest.MonkeyPatch, error: Exception, from_the_start: bool
 ) -> None:
     refusals: list[int] = []
@@ -176,10 +176,10 @@ def test_finished_migration_is_recorded_after_an_outage(
     def migrate() -> None:
         over = time.monotonic() + 0.7
 
-        def unreachable(*asked: Any) -> tuple[bool, Seen]:
+        def unreachable(*args: Any) -> tuple[bool, Seen]:
             if time.monotonic() < over:
                 raise ConnectionResetError
-            return real_swap(*asked)
+            return real_swap(*args)
 
         monkeypatch.setattr(MemoryStore, "swap", unreachable)
 
@@ -187,14 +187,12 @@ def test_finished_migration_is_recorded_after_an_outage(
     assert isinstance(MigrationGate(coordinator).run("schema", migrate), Migrated)
 
 
-def test_grant_that_its_caller_never_heard_of_is_taken_back(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_undelivered_grant_is_released(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> Any:
         raise ConnectionResetError
 
     with monkeypatch.context() as outage:
-        lose_next_answer(outage, "n/", lambda: outage.setattr(MemoryStore, "swap", refuse))
+        lose_next_response(outage, "n/", lambda: outage.setattr(MemoryStore, "swap", refuse))
         with pytest.raises(tenure.Indeterminate):
             coordinator.acquire("job", timeout=0.2)
     eventually(
@@ -202,34 +200,32 @@ def test_grant_that_its_caller_never_heard_of_is_taken_back(
     )
 
 
-def test_forgotten_holder_does_not_come_back_beside_its_successor(url: str, forget: Callable[[], None]) -> None:
+def test_lost_lease_is_not_restored_after_new_grant(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(f"{url}?grace=0") as one, held(one) as forgotten:
-        forget()
+        lose_writes()
         with tenure.connect(f"{url}?grace=0") as other, held(other):
             assert isinstance(forgotten.extend(), NotHeld)
 
 
-def test_forgotten_holder_comes_back_after_a_grant_that_was_given_back(url: str, forget: Callable[[], None]) -> None:
+def test_lost_lease_is_restored_after_withdrawn_grant(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as forgotten, held(other, "other"):
-        forget()
-        with pytest.raises(tenure.Unavailable, match="grants nothing") as refused:
+        lose_writes()
+        with pytest.raises(tenure.Unavailable, match="is in its grace period") as refused:
             other.acquire("job", timeout=1)
         assert refused.value.answered
         assert isinstance(forgotten.extend(), Extended)
 
 
-def test_holder_whose_revocation_was_forgotten_does_not_come_back_beside_its_successor(
-    url: str, forget: Callable[[], None]
-) -> None:
+def test_revoked_lease_is_not_restored_when_revocation_is_lost(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
         other.revoke("job", force=True)
         with held(other) as successor:
-            forget()
+            lose_writes()
             assert isinstance(successor.extend(), Extended)
             assert isinstance(revoked.extend(), NotHeld)
 
 
-def test_revoked_holder_does_not_come_back_after_its_event_was_dropped(url: str, forget: Callable[[], None]) -> None:
+def test_revoked_lease_is_not_restored_after_history_overflows(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
         other.revoke("job", force=True)
         for _ in range(EVENTS_KEPT):
@@ -237,18 +233,18 @@ def test_revoked_holder_does_not_come_back_after_its_event_was_dropped(url: str,
         with held(other):
             documents = MemoryStore(url, lookup.NAMESPACE)._table.documents
             survivors = dict(documents)
-            forget()
+            lose_writes()
             documents.update(survivors)
             assert isinstance(revoked.extend(), NotHeld)
             assert revoked.lost.reason is LossReason.REVOKED
 
 
-def test_holder_that_renews_pushes_out_an_older_one_that_came_back(url: str, forget: Callable[[], None]) -> None:
+def test_renewal_removes_older_restored_holder(url: str, lose_writes: Callable[[], None]) -> None:
     documents = MemoryStore(url, lookup.NAMESPACE)._table.documents
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
         other.revoke("job", force=True)
         with held(other) as successor:
-            # As after two losses, of which the first took only the revocation.
+            # Simulate two data losses, the first of which lost only the revocation.
             run(
                 other,
                 lambda backend: backend._rules.names.change(
@@ -256,27 +252,25 @@ def test_holder_that_renews_pushes_out_an_older_one_that_came_back(url: str, for
                 ),
             )
             survivors = dict(documents)
-            forget()
+            lose_writes()
             documents.update(survivors)
             revoked.extend()
             assert [type(lease.extend()) for lease in (successor, revoked)] == [Extended, NotHeld]
 
 
-def test_release_after_a_loss_is_confirmed_and_keeps_the_min_lease_time(url: str, forget: Callable[[], None]) -> None:
+def test_release_after_data_loss_keeps_min_lease_time(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(url) as coordinator:
         lease = held(coordinator, lease_time=600, min_lease_time=300)
-        forget()
+        lose_writes()
         assert lease.release()
         assert coordinator.group_state("job").available_slots == 0
 
 
-def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(
-    url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_token_increases_after_pause_during_sweep(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     read = MemoryStore.read
     earlier: list[int] = []
 
-    def stand_still(store: MemoryStore, key: str, timeout: float) -> Seen:
+    def pause(store: MemoryStore, key: str, timeout: float) -> Seen:
         monkeypatch.setattr(MemoryStore, "read", read)
         seen = read(store, key, timeout)
         eventually(lambda: time.time() > (seen.now or 0) + 0.3, 5.0, "the answer is old")
@@ -287,24 +281,24 @@ def test_process_that_stood_still_while_its_name_was_swept_gets_a_higher_token(
 
     with tenure.connect(url) as one, tenure.connect(url) as other:
         monkeypatch.setattr("tenure.stores.rules.documents.READING_S", 0.2)
-        monkeypatch.setattr(MemoryStore, "read", stand_still)
+        monkeypatch.setattr(MemoryStore, "read", pause)
         with held(one) as lease:
             assert lease.token > earlier[0]
 
 
-def test_late_answer_does_not_end_a_lease_that_has_come_back(
-    url: str, forget: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+def test_stale_response_does_not_end_restored_lease(
+    url: str, lose_writes: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = MemoryStore.read
 
-    def late(*asked: Any) -> Seen:
+    def late(*args: Any) -> Seen:
         monkeypatch.setattr(MemoryStore, "read", read)
-        seen = read(*asked)
+        seen = read(*args)
         lease.extend()
         return seen
 
     with tenure.connect(url) as coordinator, held(coordinator) as lease:
-        forget()
+        lose_writes()
         monkeypatch.setattr(MemoryStore, "read", late)
         lease.verify()
 
@@ -312,13 +306,13 @@ def test_late_answer_does_not_end_a_lease_that_has_come_back(
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (b'{"format":3}', "newer format 3"),
+        (b'{"format":3}', r"newer version of tenure \(format 3\)"),
         (b'{"format":1}', "development version"),
-        (b"\xff", "damaged"),
-        (None, "damaged"),
+        (b"\xff", "corrupt"),
+        (None, "corrupt"),
     ],
 )
-def test_unreadable_document_fails_its_name_alone_and_stays(
+def test_unreadable_document_affects_only_its_name_and_is_kept(
     coordinator: tenure.Coordinator, url: str, value: bytes | None, message: str
 ) -> None:
     held(coordinator).release()
@@ -333,7 +327,7 @@ def test_unreadable_document_fails_its_name_alone_and_stays(
     assert store.read("n/job", 1.0).value == value
 
 
-def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coordinator) -> None:
+def test_dead_waiters_do_not_make_free_lease_look_held(coordinator: tenure.Coordinator) -> None:
     def edit(draft: Draft[NameBody]) -> None:
         draft.body.waiters = tuple(StoredWaiter(f"dead-{number}", "dead") for number in range(5))
 
@@ -344,20 +338,21 @@ def test_dead_waiters_do_not_make_a_caller_skip_its_work(coordinator: tenure.Coo
     assert coordinator.acquire("job", wait_time=0) is not None
 
 
-def test_caller_that_looks_only_once_gets_a_dead_holders_name(coordinator: tenure.Coordinator, url: str) -> None:
-    def look_once() -> bool:
+def test_short_lived_client_gets_expired_lease(coordinator: tenure.Coordinator, url: str) -> None:
+    def try_once() -> bool:
         with tenure.connect(url) as newcomer:
             lease = newcomer.acquire("job")
             return lease is not None and lease.release()
 
     held(coordinator, lease_time=0.1)
-    eventually(look_once, 10.0, "both clocks say that the lease is over")
+    eventually(try_once, 10.0, "both clocks say that the lease is over")
 
 
 def test_expiry_is_dated_at_the_end_of_the_lease(coordinator: tenure.Coordinator) -> None:
     held(coordinator, lease_time=0.1)
     eventually(lambda: coordinator.state("job").status == "free", 5.0, "the lease has expired")
-    # The recorded end is an upper bound and no event is dated in the future, so the date may move for a moment.
+    # The stored expiry is an upper bound, and events are never dated in the future, so the timestamp can change
+    # briefly.
     eventually(
         lambda: coordinator.lease_history("job")[0].until == coordinator.lease_history("job")[0].until,
         5.0,
@@ -365,9 +360,7 @@ def test_expiry_is_dated_at_the_end_of_the_lease(coordinator: tenure.Coordinator
     )
 
 
-def test_nobody_is_notified_unless_somebody_waits(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_notifications_without_waiters(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     wakes = []
 
     def swap(store: MemoryStore, key: str, version: object, new: Document, timeout: float) -> tuple[bool, Seen]:
@@ -381,7 +374,7 @@ def test_nobody_is_notified_unless_somebody_waits(
     assert set(wakes) == {""}
 
 
-def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator: tenure.Coordinator, url: str) -> None:
+def test_acquire_all_in_opposite_orders_does_not_deadlock(coordinator: tenure.Coordinator, url: str) -> None:
     def take(way: tenure.Coordinator, names: str) -> None:
         for _ in range(20):
             leases = way.acquire_all(list(names), wait_time=20)
@@ -392,7 +385,7 @@ def test_callers_that_take_two_names_in_opposite_order_both_get_them(coordinator
         list(threads.map(take, (coordinator, other), ("ab", "ba")))
 
 
-def test_watch_reports_an_expiry_and_says_when_it_fell_behind(coordinator: tenure.Coordinator) -> None:
+def test_watch_reports_expiry_and_gap(coordinator: tenure.Coordinator) -> None:
     with coordinator.watch() as watch:
         held(coordinator, lease_time=0.1)
         assert [event.kind for event in (watch.next(5), watch.next(5)) if isinstance(event, LeaseEvent)] == [
@@ -422,11 +415,11 @@ def test_provider_is_found_by_its_entry_point(monkeypatch: pytest.MonkeyPatch) -
         importlib.metadata, "entry_points", lambda group: importlib.metadata.EntryPoints([point]).select(group=group)
     )
     assert lookup.find("mine+driver://host").provider is MemoryStore
-    with pytest.raises(tenure.UsageError, match=r"no store is known for other:.*mine"):
+    with pytest.raises(tenure.UsageError, match=r"unsupported URL scheme 'other'.*mine"):
         tenure.connect("other://host")
 
 
-def test_only_users_of_the_same_store_are_witnesses_for_each_other() -> None:
+def test_location_distinguishes_stores_users_and_namespaces() -> None:
     def location(url: str) -> str:
         return lookup.find(url).location
 
@@ -437,7 +430,7 @@ def test_only_users_of_the_same_store_are_witnesses_for_each_other() -> None:
     assert len({*map(location, [url, url.replace("app", "other"), *others])}) == 5
 
 
-def test_node_that_is_named_like_a_store_is_no_url() -> None:
+def test_host_named_like_a_store_is_not_a_url() -> None:
     assert not any(map(lookup.is_url, ("redis:7101", "redis:7101,etcd:7101", "unix:/run/tenure.sock")))
 
 
@@ -459,7 +452,7 @@ def test_node_that_is_named_like_a_store_is_no_url() -> None:
         "nosuch://app:horse@127.0.0.1",
     ],
 )
-def test_password_is_in_no_error_and_no_log(
+def test_password_is_hidden_in_errors_and_logs(
     text: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def quote(host: str, *_: object, **__: object) -> Any:

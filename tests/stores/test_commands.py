@@ -1,4 +1,4 @@
-"""The command line, the page and forked workers on a store."""
+"""The CLI, the dashboard and forked workers on a store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*TENURE, *words], capture_output=True, text=True, check=False)
 
 
-def test_locked_command_is_listed_and_ends_when_it_is_revoked(url: str) -> None:
+def test_lock_command_is_listed_and_exits_on_revocation(url: str) -> None:
     with (
         tenure.connect() as coordinator,
         subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "3", "--", "sleep", "30"]) as lock,
@@ -42,12 +42,12 @@ def test_once_runs_its_command_once(url: str) -> None:
     assert [command("once", "schema", "--", "echo", "ran").stdout for _ in range(2)] == ["ran\n", ""]
 
 
-def test_command_for_raft_nodes_says_so(url: str) -> None:
+def test_raft_only_command_is_rejected(url: str) -> None:
     refused = command("status")
     assert (refused.returncode, "needs the addresses of Raft nodes" in refused.stderr) == (2, True)
 
 
-def test_page_shows_leases_and_promises(url: str) -> None:
+def test_dashboard_shows_leases_and_promises(url: str) -> None:
     httpx = pytest.importorskip("httpx")
     pytest.importorskip("starlette")
     with (
@@ -63,7 +63,7 @@ def test_page_shows_leases_and_promises(url: str) -> None:
 
 
 @pytest.mark.long
-def test_bench_is_gentle(url: str) -> None:
+def test_bench_runs_only_one_stage_by_default(url: str) -> None:
     assert len(json.loads(command("bench", "--json").stdout)["stages"]) == 1
 
 
@@ -79,5 +79,5 @@ with coordinator.acquire("parent", auto_extend=True) as lease:
 """
 
 
-def test_forked_child_is_a_client_of_its_own(url: str) -> None:
+def test_forked_child_is_a_separate_client(url: str) -> None:
     subprocess.run([sys.executable, "-c", FORKS], check=True)

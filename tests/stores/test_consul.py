@@ -12,13 +12,13 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
-from tests.stores.support_kills import survives_the_loss_of_its_leader
+from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import (
     PASSWORD,
     ServerContract,
     certificates,
+    connection_error,
     http,
-    refusal,
     take_and_release,
 )
 from tests.stores.support_servers import Server, running_together
@@ -27,7 +27,7 @@ from tests.support_required import needs
 
 
 class Consul(Server):
-    """``first``: the member whose cluster this one joins."""
+    """A Consul server. If ``first`` is passed, this server joins that member's cluster."""
 
     def __init__(self, size: int = 1, first: Consul | None = None) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class Consul(Server):
             "-config-file=consul.json",
         ]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         path, body = words or ("acl/policies", None)
         return http(
             "PUT" if body else "GET", f"https://127.0.0.1:{self.port}/v1/{path}", body, self.authority, "Bearer admin"
@@ -66,8 +66,8 @@ class Consul(Server):
 def server() -> Iterator[Consul]:
     needs("consul", "urllib3", "consul")
     with Consul().running() as consul:
-        consul.ask("acl/policy", {"Name": "tenure", "Rules": lookup.find("consul://").store().setup()})
-        consul.url += "&token=" + consul.ask("acl/token", {"Policies": [{"Name": "tenure"}]})["SecretID"]
+        consul.execute("acl/policy", {"Name": "tenure", "Rules": lookup.find("consul://").store().setup()})
+        consul.url += "&token=" + consul.execute("acl/token", {"Policies": [{"Name": "tenure"}]})["SecretID"]
         yield consul
 
 
@@ -75,20 +75,20 @@ class TestConsul(ServerContract):
     pass
 
 
-def test_variables_of_consul_name_the_server_and_the_token(server: Consul, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consul_environment_variables_are_used(server: Consul, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_ADDR", f"https://127.0.0.1:{server.port}")
     monkeypatch.setenv("CONSUL_CACERT", server.authority)
     monkeypatch.delenv("CONSUL_HTTP_TOKEN", raising=False)
-    assert 'key_prefix "tenure/"' in refusal("consul://", AuthenticationError)
-    assert "403" in refusal(f"consul://?token={PASSWORD}", AuthenticationError)
+    assert 'key_prefix "tenure/"' in connection_error("consul://", AuthenticationError)
+    assert "403" in connection_error(f"consul://?token={PASSWORD}", AuthenticationError)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", server.url.rpartition("=")[2])
     with tenure.connect("consul://") as coordinator:
         take_and_release(coordinator)
 
 
-def test_token_that_has_worked_and_is_unknown_now_is_an_outage(server: Consul) -> None:
-    """A server that has just started answers so, until it has read its log."""
-    token = server.ask("acl/token", {"Policies": [{"Name": "tenure"}]})
+def test_previously_valid_token_rejected_is_unavailable(server: Consul) -> None:
+    """A Consul server that has just started rejects all tokens until it has replayed its log."""
+    token = server.execute("acl/token", {"Policies": [{"Name": "tenure"}]})
     with TestConsul().opened(f"{server.url.rpartition('=')[0]}={token['SecretID']}") as store:
         http(
             "DELETE",
@@ -105,11 +105,11 @@ def test_token_that_has_worked_and_is_unknown_now_is_an_outage(server: Consul) -
 @pytest.mark.timeout(300)
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     def leads(member: Consul) -> bool:
-        return bool(member.ask("agent/self", None)["Stats"]["consul"]["leader"] == "true")
+        return bool(member.execute("agent/self", None)["Stats"]["consul"]["leader"] == "true")
 
     needs("consul", "urllib3", "consul")
     first = Consul(3)
     members = [first, Consul(3, first), Consul(3, first)]
     with running_together(members):
         url = f"consul+https://{{}}?ca_file={first.authority}&token=admin"
-        survives_the_loss_of_its_leader(members, leads, url.format, tmp_path)
+        check_leader_failover(members, leads, url.format, tmp_path)

@@ -1,4 +1,4 @@
-"""DynamoDB as the store, against moto, a stand-in. It keeps nothing on disk, so it is not restarted."""
+"""DynamoDB as the store, against the moto emulator. moto keeps nothing on disk, so the tests do not restart it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.stores.support_providers import PASSWORD, ServerContract
 from tests.stores.support_servers import Server
 from tests.support_required import needs
 
-# Requests are handled one at a time, because moto's conditional writes are not atomic between threads. They are received
-# in parallel, so that a client that is frozen in the middle of a request does not block the others.
+# Requests are handled one at a time, because moto's conditional writes are not atomic between threads. They are
+# received in parallel, so that a client that is frozen in the middle of a request does not block the others.
 MOTO = """
 import io, sys, threading, moto.server, werkzeug
 app, lock = moto.server.create_backend_app("dynamodb"), threading.Lock()
@@ -32,7 +32,7 @@ class Moto(Server):
         self.url = f"dynamodb://leases?region=eu-west-1&endpoint_url=http://127.0.0.1:{self.port}"
         self.command = [sys.executable, "-c", MOTO, str(self.port)]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         socket.create_connection(("127.0.0.1", self.port), 1).close()
 
 

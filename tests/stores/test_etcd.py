@@ -12,8 +12,8 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tests.stores.support_etcd import Etcd
-from tests.stores.support_kills import survives_the_loss_of_its_leader
-from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
+from tests.stores.support_kills import check_leader_failover
+from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
 from tests.stores.support_servers import running_together
 from tests.support_cluster import free_ports
 from tests.support_required import needs
@@ -38,22 +38,22 @@ def test_next_host_is_used_when_one_is_down_or_hangs(server: Etcd) -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_tls_and_an_account_whose_token_ends_with_a_restart() -> None:
+def test_tls_and_reauthentication_after_restart() -> None:
     with Etcd(tls=True).running() as etcd:
         for name in ("root", "shop"):
-            etcd.ask("auth/user/add", {"name": name, "password": PASSWORD})
-            etcd.ask("auth/role/add", {"name": name})
-            etcd.ask("auth/user/grant", {"user": name, "role": name})
+            etcd.execute("auth/user/add", {"name": name, "password": PASSWORD})
+            etcd.execute("auth/role/add", {"name": name})
+            etcd.execute("auth/user/grant", {"user": name, "role": name})
         first, last = (base64.b64encode(key).decode() for key in (b"/tenure/", b"/tenure0"))
-        etcd.ask(
+        etcd.execute(
             "auth/role/grant", {"name": "shop", "perm": {"permType": "READWRITE", "key": first, "range_end": last}}
         )
-        etcd.ask("auth/enable", {})
+        etcd.execute("auth/enable", {})
         url = f"etcd+https://shop:{PASSWORD}@127.0.0.1:{etcd.port}"
         trusted = f"?cacert={etcd.authority}"
-        assert "CERTIFICATE_VERIFY_FAILED" in refusal(url, tenure.CoordinationError, 1.0)
-        assert "password" in refusal(url.replace(PASSWORD, PASSWORD * 2) + trusted, AuthenticationError)
-        assert "readwrite /other/" in refusal(f"{url}/other{trusted}", tenure.UsageError)
+        assert "CERTIFICATE_VERIFY_FAILED" in connection_error(url, tenure.CoordinationError, 1.0)
+        assert "password" in connection_error(url.replace(PASSWORD, PASSWORD * 2) + trusted, AuthenticationError)
+        assert "readwrite /other/" in connection_error(f"{url}/other{trusted}", tenure.UsageError)
         with tenure.connect(url + trusted) as coordinator:
             take_and_release(coordinator)
             etcd.restart()
@@ -64,24 +64,24 @@ def test_tls_and_an_account_whose_token_ends_with_a_restart() -> None:
 @pytest.mark.parametrize(
     ("url", "advice"),
     [
-        ("etcd://", "names no host"),
+        ("etcd://", "has no host"),
         ("etcd+tsl://127.0.0.1", "+https"),
         ("etcd://127.0.0.1?cacert=ca.crt", "+https"),
         ("etcd://127.0.0.1?ca=ca.crt", "cacert"),
         (f"etcd://shop:{PASSWORD}/x@127.0.0.1", "percent-encode"),
     ],
 )
-def test_wrong_url_gets_advice(url: str, advice: str) -> None:
-    assert advice in refusal(url, tenure.UsageError)
+def test_invalid_url_error_has_hint(url: str, advice: str) -> None:
+    assert advice in connection_error(url, tenure.UsageError)
 
 
 def test_compaction_and_defragmentation_keep_a_lease(server: Etcd) -> None:
     with tenure.connect(server.url, namespace="maintenance") as coordinator:
         lease = coordinator.acquire("job", lease_time=60)
         assert lease is not None
-        revision = server.ask("maintenance/status", {})["header"]["revision"]
-        server.ask("kv/compaction", {"revision": revision, "physical": True})
-        server.ask("maintenance/defragment", {})
+        revision = server.execute("maintenance/status", {})["header"]["revision"]
+        server.execute("kv/compaction", {"revision": revision, "physical": True})
+        server.execute("maintenance/defragment", {})
         assert (coordinator.ready(), lease.release()) == (True, True)
 
 
@@ -89,7 +89,7 @@ def test_compaction_and_defragmentation_keep_a_lease(server: Etcd) -> None:
 @pytest.mark.timeout(300)
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     def leads(member: Etcd) -> bool:
-        status = member.ask("maintenance/status", {})
+        status = member.execute("maintenance/status", {})
         return bool(status["leader"] == status["header"]["member_id"])
 
     needs("etcd", "urllib3", "etcd")
@@ -99,4 +99,4 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
         each.command += [f"--name={each.port}", f"--initial-advertise-peer-urls={each.peer}"]
         each.command += [f"--initial-cluster={peers}", "--election-timeout=1000"]
     with running_together(members):
-        survives_the_loss_of_its_leader(members, leads, "etcd://{}".format, tmp_path)
+        check_leader_failover(members, leads, "etcd://{}".format, tmp_path)

@@ -17,7 +17,7 @@ from tenure.errors import AuthenticationError
 from tenure.stores import lookup
 from tests.house import ROOT
 from tests.stores.support_etcd import Etcd
-from tests.stores.support_providers import PASSWORD, ServerContract, certificates, http, refusal
+from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, http
 from tests.stores.support_servers import Server
 from tests.support import eventually
 from tests.support_required import needs
@@ -32,13 +32,14 @@ class ApiServer(Server):
         Path(self.home, "tokens").write_text("admin,admin,1,system:masters\n")
         self.url = f"kubernetes://?kubeconfig={self.home}/config"
         self.token = ""
-        # With fewer garbage collections, it starts sooner.
-        self.command = f"""env GOGC=400 kube-apiserver --bind-address 127.0.0.1 --secure-port {self.port} --etcd-servers {etcd.address}
-            --tls-cert-file server.pem --tls-private-key-file server.pem --token-auth-file tokens --authorization-mode RBAC
-            --advertise-address 192.0.2.1 --endpoint-reconciler-type none --watch-cache=false --service-account-issuer test
+        # Less frequent garbage collection makes the server start faster.
+        self.command = f"""env GOGC=400 kube-apiserver --bind-address 127.0.0.1 --secure-port {self.port}
+            --etcd-servers {etcd.address} --tls-cert-file server.pem --tls-private-key-file server.pem
+            --token-auth-file tokens --authorization-mode RBAC --advertise-address 192.0.2.1
+            --endpoint-reconciler-type none --watch-cache=false --service-account-issuer test
             --service-account-key-file server.pem --service-account-signing-key-file server.pem""".split()
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         path, body = (*words, None)[:2] if words else ("/readyz", None)
         return http(
             "POST" if body else "GET", f"https://127.0.0.1:{self.port}{path}", body, self.authority, "Bearer admin"
@@ -67,11 +68,13 @@ class ApiServer(Server):
 def server() -> Iterator[ApiServer]:
     needs("kubernetes", "kubernetes", "kube-apiserver", "etcd")
     with Etcd().running() as etcd, ApiServer(etcd).running() as api:
-        api.ask("/api/v1/namespaces", {"metadata": {"name": "shop"}})
-        api.ask("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "default"}})
+        api.execute("/api/v1/namespaces", {"metadata": {"name": "shop"}})
+        api.execute("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "default"}})
         for each in yaml.safe_load_all(lookup.find("kubernetes://").store().setup()):
-            api.ask(f"/apis/rbac.authorization.k8s.io/v1/namespaces/shop/{each['kind'].lower()}s", each)
-        api.token = api.ask("/api/v1/namespaces/shop/serviceaccounts/default/token", {"spec": {}})["status"]["token"]
+            api.execute(f"/apis/rbac.authorization.k8s.io/v1/namespaces/shop/{each['kind'].lower()}s", each)
+        api.token = api.execute("/api/v1/namespaces/shop/serviceaccounts/default/token", {"spec": {}})["status"][
+            "token"
+        ]
         api.kubeconfig(Path(api.home, "config"), api.token)
         yield api
 
@@ -92,13 +95,13 @@ def test_pod_uses_its_service_account_and_kubectl_shows_the_holder(
     monkeypatch.setattr("tenure.stores.providers.kubernetes.SERVICE_ACCOUNT", str(tmp_path))
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "absent"))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    assert "set KUBECONFIG" in refusal("kubernetes://", tenure.UsageError)
+    assert "set KUBECONFIG" in connection_error("kubernetes://", tenure.UsageError)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.port))
     with tenure.connect("kubernetes://", namespace="pod") as coordinator:
         lease = coordinator.acquire("Nightly_Report")
         assert lease is not None
-        found = server.ask(
+        found = server.execute(
             "/apis/coordination.k8s.io/v1/namespaces/shop/leases?labelSelector=tenure/namespace=pod,tenure/kind=n"
         )
         (item,) = found["items"]
@@ -107,21 +110,21 @@ def test_pod_uses_its_service_account_and_kubectl_shows_the_holder(
         lease.release()
 
 
-def test_account_without_the_role_is_shown_the_role(server: ApiServer) -> None:
+def test_permission_error_shows_required_role(server: ApiServer) -> None:
     shipped = (ROOT / "deploy/kubernetes/leases-role.yaml").read_text()
-    assert shipped.strip() in refusal(f"{server.url}&context=default", tenure.UsageError)
-    assert "forbidden" in refusal(server.url.replace("://", "://default"), tenure.UsageError)
+    assert shipped.strip() in connection_error(f"{server.url}&context=default", tenure.UsageError)
+    assert "forbidden" in connection_error(server.url.replace("://", "://default"), tenure.UsageError)
 
 
 @pytest.mark.parametrize("ready", [False, True], ids=["still-starting", "ready-meanwhile"])
-def test_refusal_by_a_starting_server_is_not_final(
+def test_rejection_by_starting_server_is_retryable(
     server: ApiServer, monkeypatch: pytest.MonkeyPatch, ready: bool
 ) -> None:
     from tenure.stores.providers._http import HttpServers, Reply
 
     refusals = [Reply(403, {"message": "forbidden"}, "")] * (1 if ready else 2)
-    ask = HttpServers.ask
-    monkeypatch.setattr(HttpServers, "ask", lambda *args: refusals.pop() if refusals else ask(*args))
+    original = HttpServers.request
+    monkeypatch.setattr(HttpServers, "request", lambda *args: refusals.pop() if refusals else original(*args))
     with contextlib.closing(lookup.find(server.url).store()) as store:
         if not ready:
             with pytest.raises(tenure.Unavailable, match="not ready"):
@@ -130,7 +133,7 @@ def test_refusal_by_a_starting_server_is_not_final(
 
 
 @pytest.mark.long
-def test_first_contact_during_a_restart_is_never_a_usage_error(server: ApiServer) -> None:
+def test_connecting_during_restart_is_not_a_usage_error(server: ApiServer) -> None:
     def opens() -> bool:
         with contextlib.closing(lookup.find(server.url).store()) as store:
             try:
@@ -152,6 +155,6 @@ def test_first_contact_during_a_restart_is_never_a_usage_error(server: ApiServer
 
 def test_wrong_token_and_broken_kubeconfig_are_reported_without_the_token(server: ApiServer, tmp_path: Path) -> None:
     url = server.kubeconfig(tmp_path / "config", PASSWORD)
-    assert "401" in refusal(url, AuthenticationError)
+    assert "401" in connection_error(url, AuthenticationError)
     (tmp_path / "config").write_text(f"token: [{PASSWORD}")
-    assert "no cluster is configured" in refusal(url, tenure.UsageError)
+    assert "no cluster is configured" in connection_error(url, tenure.UsageError)

@@ -27,12 +27,12 @@ from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import Sender
 from tenure.stores.tasks import Task
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import held, lose_next_answer, real_swap, run
+from tests.stores.support_memory import held, lose_next_response, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
 
-def test_notes_of_unanswered_writes_do_not_pile_up(
+def test_timed_out_writes_do_not_accumulate_in_lease(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unanswered(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
@@ -50,7 +50,7 @@ def test_notes_of_unanswered_writes_do_not_pile_up(
         lease.extend()
         return run(coordinator, lambda backend: backend.documents.get(NameBody, "n/job")).holders[0].writes
 
-    eventually(lambda: not noted(), 10.0, "the holder has settled its own write")
+    eventually(lambda: not noted(), 10.0, "the holder has invalidated its own write")
 
 
 def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: tenure.Coordinator) -> None:
@@ -66,9 +66,9 @@ def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: te
 
 @pytest.mark.parametrize("fenced", [False, True])
 def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
-    def slow(*asked: Any) -> tuple[bool, Seen]:
-        threading.Event().wait(0.02)  # the way to a distant server
-        return real_swap(*asked)
+    def slow(*args: Any) -> tuple[bool, Seen]:
+        threading.Event().wait(0.02)  # Simulate the latency to a distant server.
+        return real_swap(*args)
 
     async def burst() -> None:
         async with await tenure.aio.connect(url, timeout=30) as coordinator:
@@ -85,14 +85,16 @@ def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: py
     asyncio.run(burst())
 
 
-def test_full_document_is_no_outage_to_run_in(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_document_does_not_trigger_run_anyway(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     held(coordinator).release()
     monkeypatch.setattr("tenure.stores.rules.grants.GROWTH_MAX_BYTES", 0)
-    with pytest.raises(tenure.Unavailable, match="fill its document"):
+    with pytest.raises(tenure.Unavailable, match="no room for more holders"):
         tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
 
 
-def test_sweep_deletes_only_what_is_over(
+def test_sweep_deletes_only_unused_documents(
     coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free, dead = held(coordinator, "free"), held(coordinator, "dead", lease_time=0.1)
@@ -101,7 +103,7 @@ def test_sweep_deletes_only_what_is_over(
     for key in ("kept", "deleted"):
         coordinator.records.put(key, b"")
     coordinator.records.delete("deleted")
-    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has run out")
+    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has expired")
     store = lookup.find(url).store()
     run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
     assert len(store.scan("", None, 1.0)[0]) == 6
@@ -118,14 +120,14 @@ def test_sweep_continues_after_an_error(
     coordinator.records.put("deleted", b"")
     coordinator.records.delete("deleted")
     monkeypatch.setattr(sweep, "_idle", lambda _, body: not body.at or type(body) is not Body)
-    lose_next_answer(monkeypatch, "n/")
+    lose_next_response(monkeypatch, "n/")
     assert isinstance(coordinator._backend, StoreBackend)
     one_pass = sweep.Sweep(coordinator._backend._rules)
     run(coordinator, lambda _: one_pass.run())
     assert list(lookup.find(url).store().scan("", None, 1.0)[0]) == ["swept"]
 
 
-def test_combined_grants_leave_the_room_that_renewals_need(coordinator: tenure.Coordinator, url: str) -> None:
+def test_combined_grants_leave_room_for_renewals(coordinator: tenure.Coordinator, url: str) -> None:
     async def crowd() -> list[Any]:
         options: dict[str, Any] = {"max_leaders": 100, "metadata": {"text": "x" * 4000}}
         return await asyncio.gather(
@@ -140,10 +142,10 @@ def test_stalled_store_gets_only_one_more_connection(url: str, monkeypatch: pyte
     calls: list[int] = []
     resume, read = threading.Event(), MemoryStore.read
 
-    def stall(*asked: Any) -> Seen:
+    def stall(*args: Any) -> Seen:
         calls.append(1)
         resume.wait()
-        return read(*asked)
+        return read(*args)
 
     with tenure.connect(url, timeout=30) as coordinator, ThreadPoolExecutor(8) as threads:
         coordinator.records.get("key")
@@ -192,9 +194,9 @@ def test_burst_that_overfills_a_document_gets_the_slots_that_fit(
 
     swaps = []
 
-    def counted(*asked: Any) -> tuple[bool, Seen]:
+    def counted(*args: Any) -> tuple[bool, Seen]:
         swaps.append(1)
-        return real_swap(*asked)
+        return real_swap(*args)
 
     monkeypatch.setattr(MemoryStore, "swap", counted)
     assert sum(hasattr(each, "token") for each in asyncio.run(crowd())) > 150
@@ -202,8 +204,11 @@ def test_burst_that_overfills_a_document_gets_the_slots_that_fit(
 
 
 @contextlib.contextmanager
-def _swap_is_held(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tuple[threading.Event, threading.Event]]:
-    """The next swap that contains ``wanted`` sets the first event, and waits for the second or the end of the block."""
+def _blocked_swap(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tuple[threading.Event, threading.Event]]:
+    """Block the next swap that contains ``wanted``.
+
+    The swap sets the first event when it arrives, and continues when the second is set or the block ends.
+    """
     arrived, proceed, swap = threading.Event(), threading.Event(), MemoryStore.swap
 
     def hold(store: MemoryStore, key: str, version: object, new: Any, timeout: float) -> tuple[bool, Seen]:
@@ -221,18 +226,18 @@ def _swap_is_held(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tu
 
 def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
     loop = cast(StoreLoop, coordinator._backend.loop)
-    eventually(lambda: len(loop.lines["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
+    eventually(lambda: len(loop.wait_queues["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
 
 
 @pytest.mark.parametrize("retried", [False, True])
-def test_refused_caller_leaves_no_grant_in_a_delayed_swap(
+def test_delayed_swap_does_not_grant_to_rejected_client(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, retried: bool
 ) -> None:
     lease = held(coordinator, lease_time=600)
     with (
         ThreadPoolExecutor(3) as threads,
-        _swap_is_held(monkeypatch, b" extended ") as (extending, extend),
-        _swap_is_held(monkeypatch, b" released ") as (releasing, release),
+        _blocked_swap(monkeypatch, b" extended ") as (extending, extend),
+        _blocked_swap(monkeypatch, b" released ") as (releasing, release),
     ):
         threads.submit(lease.extend)
         assert extending.wait(10)
@@ -256,22 +261,22 @@ def test_refused_caller_leaves_no_grant_in_a_delayed_swap(
     assert [each.token for each in coordinator.leases()] == ([granted.token] if granted else [])
 
 
-def test_releases_that_share_a_lost_answer_all_succeed(
+def test_combined_releases_survive_lost_response(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leases = [held(coordinator, max_leaders=50) for _ in range(40)]
-    with ThreadPoolExecutor(41) as threads, _swap_is_held(monkeypatch, b" extended ") as (extending, extend):
+    with ThreadPoolExecutor(41) as threads, _blocked_swap(monkeypatch, b" extended ") as (extending, extend):
         threads.submit(leases[0].extend)
         assert extending.wait(10)
         releasing = [threads.submit(lease.release) for lease in leases]
         _waiting(coordinator, 41)
-        lose_next_answer(monkeypatch, "n/")
+        lose_next_response(monkeypatch, "n/")
         extend.set()
         assert all(each.result() for each in releasing)
 
 
-def test_waiters_do_not_keep_a_renewal_off_its_connection(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every call of the waiters hangs, and they overtake each other more often than the renewal would."""
+def test_hanging_waiters_do_not_block_renewal(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All of the waiters' calls hang, and the waiters overtake each other faster than the renewal overtakes them."""
     resume, read = threading.Event(), MemoryStore.read
 
     def hang(store: MemoryStore, key: str, timeout: float) -> Seen:
@@ -299,7 +304,7 @@ def test_waiters_do_not_keep_a_renewal_off_its_connection(url: str, monkeypatch:
     asyncio.run(main())
 
 
-def test_task_with_many_requests_takes_turns_with_others(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_with_many_requests_does_not_starve_others(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     keys, read = [], MemoryStore.read
 
     def recorded(store: MemoryStore, key: str, timeout: float) -> Seen:
@@ -318,13 +323,16 @@ def test_task_with_many_requests_takes_turns_with_others(url: str, monkeypatch: 
 
 
 def _keys_sent_beside_a_backlog(url: str, monkeypatch: pytest.MonkeyPatch, losers: int) -> str:
-    """Queue ``losers`` tasks whose swap is refused four times, then 20 reads. Returns the first letter of each key, as sent."""
-    keys, ask = [], StoreLoop._ask
+    """Queue ``losers`` tasks whose swap is rejected four times, followed by 20 reads.
+
+    Return the order in which the requests were sent, as a string of "s" for a swap and "r" for a read.
+    """
+    keys, original = [], StoreLoop._execute
 
     def recorded(loop: StoreLoop, request: Any, timeout_s: float) -> object:
         if request.key in ("swap", "read"):
             keys.append(request.key[0])
-        return ask(loop, request, timeout_s)
+        return original(loop, request, timeout_s)
 
     def lose(backend: StoreBackend) -> Rule[None]:
         for _ in range(4):
@@ -338,7 +346,7 @@ def _keys_sent_beside_a_backlog(url: str, monkeypatch: pytest.MonkeyPatch, loser
         return backend.documents.read("start")
 
     with tenure.connect(f"{url}?max_connections=1", timeout=30) as coordinator:
-        monkeypatch.setattr(StoreLoop, "_ask", recorded)
+        monkeypatch.setattr(StoreLoop, "_execute", recorded)
         run(coordinator, start)
         eventually(lambda: len(keys) == 4 * losers + 20, 10.0, "all requests have been sent")
     return "".join(keys)

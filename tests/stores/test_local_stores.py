@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.testing import StoreContract
-from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_kills import check_mutual_exclusion
 
 
 class TestMemory(StoreContract):
@@ -27,10 +27,10 @@ class TestSqlite(StoreContract):
 
 @pytest.mark.long
 def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
-    one_holder_at_a_time(f"sqlite:///{tmp_path}/leases.db", tmp_path, None)
+    check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None)
 
 
-def test_file_that_the_application_uses_too_gets_a_warning(tmp_path: Path) -> None:
+def test_shared_sqlite_file_gets_warning(tmp_path: Path) -> None:
     def warnings() -> tuple[str, ...]:
         with tenure.connect(f"sqlite:///{tmp_path}/shop.db") as coordinator:
             return coordinator.promises.warnings

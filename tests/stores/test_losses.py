@@ -52,7 +52,7 @@ def redis() -> Iterator[Redis]:
 
 
 def use(url: str) -> int:
-    """Write a record from a process that does not survive, and return its version."""
+    """Write a record from a coordinator that is closed afterwards, and return the record's version."""
     with tenure.connect(url + GRACE, timeout=PATIENCE_S) as coordinator:
         decided_losses(coordinator)
         return coordinator.records.put("key", b"").version
@@ -65,19 +65,19 @@ def survivor(connect: Connect, url: str) -> tenure.Coordinator:
     return coordinator
 
 
-def pretend_crash(server: DurablePostgres, url: str, sql: str = "") -> None:
+def simulate_crash(server: DurablePostgres, url: str, sql: str = "") -> None:
     """Empty the unlogged table as crash recovery does, which is much quicker than a crash."""
     server.run(url, f"TRUNCATE tenure_epoch; {sql}")
 
 
-def pretend_promotion(server: DurablePostgres, url: str, sql: str = "") -> None:
-    """Also make the root describe a synchronously replicated server on another timeline."""
+def simulate_promotion(server: DurablePostgres, url: str, sql: str = "") -> None:
+    """Simulate a failover: a crash, with a root document that describes a synchronous primary on another timeline."""
     with opened(url) as store:
         seen = store.read("root", PATIENCE_S)
         body = decode(RootBody, "root", seen.value)
         body.timeline, body.durability = "0", "replicated"
         assert store.swap("root", seen.version, Document("0" * 16, encode(body, "0" * 16)), PATIENCE_S)[0]
-    pretend_crash(
+    simulate_crash(
         server, url, f"UPDATE tenure_documents SET written = written - interval '1 day' WHERE key = 'root'; {sql}"
     )
 
@@ -94,7 +94,9 @@ LOSE_RECORD = "DELETE FROM tenure_documents WHERE key = 'r/lost'"
 # PostgreSQL
 
 
-def test_new_database_backup_and_maintenance_are_no_loss(server: DurablePostgres, url: str, connect: Connect) -> None:
+def test_new_database_backup_and_maintenance_are_not_losses(
+    server: DurablePostgres, url: str, connect: Connect
+) -> None:
     coordinator = survivor(connect, url)
     server.tool("pg_dump", url)
     server.run(url, "VACUUM FULL tenure_documents, tenure_database, tenure_epoch")
@@ -103,22 +105,20 @@ def test_new_database_backup_and_maintenance_are_no_loss(server: DurablePostgres
     assert decided_losses(connect(url)) == ()
 
 
-def test_new_namespace_in_a_database_that_once_crashed_is_no_loss(server: DurablePostgres, url: str) -> None:
+def test_new_namespace_after_crash_is_not_a_loss(server: DurablePostgres, url: str) -> None:
     use(url)
-    pretend_crash(server, url, TWO_HOURS_OLDER)
+    simulate_crash(server, url, TWO_HOURS_OLDER)
     with tenure.connect(url + GRACE, namespace="new") as coordinator:
         assert decided_losses(coordinator) == ()
 
 
 @pytest.mark.parametrize("first_request", ["get", "list"])
-def test_losses_are_unknown_from_the_first_answer_until_the_grace_period_ends(
-    server: DurablePostgres, url: str, first_request: str
-) -> None:
+def test_losses_are_unknown_during_grace_period(server: DurablePostgres, url: str, first_request: str) -> None:
     with tenure.connect(f"{url}?grace=600") as coordinator:
         backend = coordinator._backend
         coordinator.records.put("key", b"")
         assert decided_losses(coordinator) == backend.known_losses() == ()
-        pretend_crash(server, url)
+        simulate_crash(server, url)
         assert coordinator.records.get("key") if first_request == "get" else list(coordinator.records.list())
         assert backend.known_losses() is None
         with pytest.raises(tenure.Unavailable, match="grace period") as caught:
@@ -131,7 +131,7 @@ def test_losses_are_unknown_from_the_first_answer_until_the_grace_period_ends(
     "event",
     ["crash_one_backend", *(pytest.param(each, marks=pytest.mark.long) for each in ("restart", "clean restart"))],
 )
-def test_restart_and_crash_recovery_are_no_loss(
+def test_restart_and_crash_recovery_are_not_losses(
     server: DurablePostgres, url: str, connect: Connect, event: str, survives: bool
 ) -> None:
     use(url)
@@ -143,19 +143,18 @@ def test_restart_and_crash_recovery_are_no_loss(
     assert (root(url).epoch == before) == (event == "clean restart")
 
 
-def test_later_trusted_crash_keeps_the_loss_of_an_old_snapshot(
-    server: DurablePostgres, url: str, connect: Connect
-) -> None:
+def test_harmless_crash_keeps_earlier_loss(server: DurablePostgres, url: str, connect: Connect) -> None:
     version, before = use(url), time.time()
-    # Without a recent write anywhere, the server would date the pretended crash by its last checkpoint.
-    pretend_crash(
+    # Add a recent write to another namespace. Otherwise the server would date the simulated crash by its last
+    # checkpoint.
+    simulate_crash(
         server, url, f"{TWO_HOURS_OLDER}; INSERT INTO tenure_documents VALUES ('other', '', '', 0, 0, now(), '')"
     )
     coordinator = connect(url)
     (loss,) = decided_losses(coordinator)
     assert_covers(loss, coordinator, version, before)
     assert loss.since == pytest.approx(before - 7200, abs=PATIENCE_S)
-    pretend_crash(server, url)
+    simulate_crash(server, url)
     assert decided_losses(coordinator) == decided_losses(connect(url)) == (loss,)
 
 
@@ -163,10 +162,10 @@ def test_second_crash_during_the_grace_period_keeps_the_first_one(
     server: DurablePostgres, url: str, connect: Connect
 ) -> None:
     use(url)
-    pretend_crash(server, url, TWO_HOURS_OLDER)
+    simulate_crash(server, url, TWO_HOURS_OLDER)
     with tenure.connect(url + GRACE):
         pass
-    pretend_crash(server, url)
+    simulate_crash(server, url)
     assert len(decided_losses(connect(url))) == 1
 
 
@@ -174,7 +173,7 @@ def test_lease_renewal_counts_as_the_newest_write(server: DurablePostgres, url: 
     with tenure.connect(f"{url}?grace=600") as coordinator, held(coordinator, lease_time=60) as lease:
         server.run(url, TWO_HOURS_OLDER)
         lease.extend(60)
-        pretend_crash(server, url)
+        simulate_crash(server, url)
         assert not coordinator.ready()
         assert [each.trust for each in root(url).incidents] == ["trusted"]
 
@@ -187,14 +186,14 @@ def test_crash_without_synchronous_commit_is_a_loss(
     coordinator = survivor(connect, url) if when == "since a reload" else None
     with server.setting("synchronous_commit", "off"):
         coordinator = coordinator or survivor(connect, url)
-        eventually(lambda: coordinator.promises and root(url).durability == "none", PATIENCE_S, "the root has it")
+        eventually(lambda: coordinator.promises and root(url).durability == "none", PATIENCE_S, "the root records it")
         coordinator.close()
-    pretend_crash(server, url)
+    simulate_crash(server, url)
     assert len(decided_losses(connect(url))) == 1
 
 
-@pytest.mark.parametrize("event", [pretend_crash, pretend_promotion])
-def test_survivor_that_misses_a_write_objects(
+@pytest.mark.parametrize("event", [simulate_crash, simulate_promotion])
+def test_surviving_process_reports_missing_write(
     server: DurablePostgres, url: str, connect: Connect, event: Callable[..., None]
 ) -> None:
     coordinator = survivor(connect, url)
@@ -206,14 +205,14 @@ def test_survivor_that_misses_a_write_objects(
     assert decided_losses(connect(url)) == (loss,)
 
 
-def test_objection_overrides_the_process_that_recorded_the_crash(server: DurablePostgres, url: str) -> None:
+def test_missing_write_overrides_trusted_crash(server: DurablePostgres, url: str) -> None:
     with tenure.connect(f"{url}?grace=600") as coordinator:
         coordinator.records.put("lost", b"")
-        pretend_crash(server, url, LOSE_RECORD)
+        simulate_crash(server, url, LOSE_RECORD)
         tenure.connect(f"{url}?grace=600").close()
         assert [each.trust for each in root(url).incidents] == ["trusted"]
         coordinator.records.get("lost")
-        eventually(lambda: root(url).incidents[0].trust == "lost", PATIENCE_S, "the survivor objects")
+        eventually(lambda: root(url).incidents[0].trust == "lost", PATIENCE_S, "the survivor reports the loss")
 
 
 @pytest.mark.parametrize("rolled_back", [True, False])
@@ -224,12 +223,13 @@ def test_survivor_checks_records_that_the_server_did_not_examine(
     filler = f"'default', 'n/' || i, '', 0, 0, now(), '' FROM generate_series(1, {epoch.EXAMINED_KEYS}) i"
     server.run(
         url,
-        f"INSERT INTO tenure_documents SELECT {filler}; CREATE TABLE old AS SELECT * FROM tenure_documents WHERE key = 'r/key'",
+        f"INSERT INTO tenure_documents SELECT {filler}; "
+        "CREATE TABLE old AS SELECT * FROM tenure_documents WHERE key = 'r/key'",
     )
     coordinator.records.put("key", b"newer")
     coordinator.records.put("lost", b"as if another process purged it")
     undo = "DELETE FROM tenure_documents WHERE key = 'r/key'; INSERT INTO tenure_documents SELECT * FROM old"
-    pretend_crash(server, url, undo if rolled_back else LOSE_RECORD)
+    simulate_crash(server, url, undo if rolled_back else LOSE_RECORD)
     assert len(decided_losses(coordinator)) == rolled_back
 
 
@@ -240,7 +240,7 @@ def test_promotion_needs_a_survivor_with_a_recent_write(
     monkeypatch.setattr(losses, "RECENT_S", 0.0 if writer == "idle" else 600.0)
     coordinator = survivor(connect, url)
     coordinator.records.put("last", b"")
-    pretend_promotion(server, url)
+    simulate_promotion(server, url)
     assert len(decided_losses(connect(url) if writer == "gone" else coordinator)) == (writer != "recent")
 
 
@@ -267,17 +267,21 @@ def test_promoted_standby_is_trusted_only_if_synchronous_and_with_a_survivor(
         state = "SELECT sync_state FROM pg_stat_replication WHERE state = 'streaming'"
         if synchronous:
             primary.set("synchronous_standby_names", "*")
-        eventually(lambda: primary.ask(state) == [("sync" if synchronous else "async",)], PATIENCE_S, "it streams")
+        eventually(
+            lambda: primary.execute(state) == [("sync" if synchronous else "async",)],
+            PATIENCE_S,
+            "the standby is streaming",
+        )
         url = f"postgresql://shop@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/postgres{GRACE}"
         coordinator = stack.enter_context(tenure.connect(url, timeout=PATIENCE_S))
         version = coordinator.records.put("key", b"").version
         caught_up = "SELECT replay_lsn >= pg_current_wal_flush_lsn() FROM pg_stat_replication"
-        eventually(lambda: primary.ask(caught_up) == [(True,)], PATIENCE_S, "the standby has the write")
+        eventually(lambda: primary.execute(caught_up) == [(True,)], PATIENCE_S, "the standby has the write")
         if not survives:
             coordinator.close()
         before = time.time()
         primary.stop()
-        standby.ask("SELECT pg_promote()")
+        standby.execute("SELECT pg_promote()")
         if not survives:
             coordinator = stack.enter_context(tenure.connect(url, timeout=PATIENCE_S))
         found = decided_losses(coordinator)
@@ -291,7 +295,7 @@ def test_promoted_standby_is_trusted_only_if_synchronous_and_with_a_survivor(
 def test_physical_restore_is_a_loss(primary: DurablePostgres, connect: Connect, event: str) -> None:
     coordinator = survivor(connect, primary.url)
     if event == "old snapshot":
-        primary.ask(TWO_HOURS_OLDER)
+        primary.execute(TWO_HOURS_OLDER)
     primary.tool("pg_basebackup", "-d", primary.url, "-D", "backup", "--no-sync", "--checkpoint=fast")
     before, version = time.time(), coordinator.records.put("lost", b"").version
     if "survivor" not in event:
@@ -313,7 +317,7 @@ def test_physical_restore_is_a_loss(primary: DurablePostgres, connect: Connect, 
 # Redis
 
 
-def test_new_redis_and_its_backup_are_no_loss(redis: Redis, connect: Connect) -> None:
+def test_new_redis_and_backup_are_not_losses(redis: Redis, connect: Connect) -> None:
     coordinator = survivor(connect, redis.url)
     download_backup(redis)
     assert decided_losses(coordinator) == decided_losses(connect(redis.url)) == ()
@@ -324,7 +328,7 @@ def test_restart_of_redis_is_a_loss_since_its_last_saved_write(redis: Redis, con
     next_second = int(time.time()) + 1
     eventually(lambda: time.time() > next_second, PATIENCE_S, "the root's last write is in an earlier second")
     use(redis.url)
-    redis.ask("SAVE")
+    redis.execute("SAVE")
     before, version = time.time(), use(redis.url)
     redis.restart()
     coordinator = connect(redis.url)
@@ -338,7 +342,7 @@ def test_emptied_redis_is_a_loss_if_a_process_survives(redis: Redis, connect: Co
     started = time.time()
     coordinator = survivor(connect, redis.url)
     before, version = time.time(), coordinator.records.put("lost", b"").version
-    redis.restart() if event == "restart" else redis.ask("FLUSHALL")
+    redis.restart() if event == "restart" else redis.execute("FLUSHALL")
     (loss,) = decided_losses(coordinator)
     assert_covers(loss, coordinator, version, before)
     assert loss.since > started - PATIENCE_S
@@ -350,7 +354,7 @@ def test_failover_of_redis_is_a_loss(redis: Redis, connect: Connect) -> None:
         follow(replica, redis)
         version, before = use(redis.url), time.time()
         await_replica(replica, redis)
-        replica.ask("REPLICAOF", "NO", "ONE")
+        replica.execute("REPLICAOF", "NO", "ONE")
         with tenure.connect(replica.url + GRACE) as coordinator:
             (loss,) = decided_losses(coordinator)
             assert_covers(loss, coordinator, version, before)

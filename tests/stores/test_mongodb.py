@@ -11,8 +11,8 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
-from tests.stores.support_kills import survives_the_loss_of_its_leader
-from tests.stores.support_providers import PASSWORD, ServerContract, refusal, take_and_release
+from tests.stores.support_kills import check_leader_failover
+from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
 from tests.stores.support_servers import Server, running_together
 from tests.support import eventually
 from tests.support_required import needs
@@ -33,7 +33,7 @@ class Mongodb(Server):
             *options,
         ]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         with importlib.import_module("pymongo").MongoClient(
             "127.0.0.1", self.port, directConnection=True, timeoutMS=10000
         ) as client:
@@ -44,8 +44,8 @@ class Mongodb(Server):
 def server() -> Iterator[Mongodb]:
     needs("mongodb", "pymongo", "mongod")
     with Mongodb("--replSet=one").running() as started:
-        started.ask("replSetInitiate")
-        eventually(lambda: started.ask()["isWritablePrimary"], 30.0, "the member is the primary")
+        started.execute("replSetInitiate")
+        eventually(lambda: started.execute()["isWritablePrimary"], 30.0, "the member is the primary")
         yield started
 
 
@@ -61,12 +61,12 @@ class TestMongodb(ServerContract):
 def test_server_without_replicas_works_with_the_right_password() -> None:
     with Mongodb().running() as alone:
         roles = [{"role": "readWrite", "db": "tenure"}]
-        alone.ask({"createUser": "app", "pwd": PASSWORD, "roles": roles, "writeConcern": {"j": True}})
+        alone.execute({"createUser": "app", "pwd": PASSWORD, "roles": roles, "writeConcern": {"j": True}})
         alone.command.append("--auth")
         alone.restart()
         url = f"mongodb://app:{PASSWORD}@127.0.0.1:{alone.port}"
-        assert "authSource" in refusal(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
-        assert "readWrite" in refusal(f"{url}/other?authSource=admin", AuthenticationError)
+        assert "authSource" in connection_error(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
+        assert "readWrite" in connection_error(f"{url}/other?authSource=admin", AuthenticationError)
         with tenure.connect(url) as coordinator:
             take_and_release(coordinator)
 
@@ -79,7 +79,7 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
     hosts = [{"_id": number, "host": f"127.0.0.1:{each.port}"} for number, each in enumerate(members)]
     with running_together(members):
         settings = {"electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500}
-        members[0].ask({"replSetInitiate": {"_id": "three", "members": hosts, "settings": settings}})
-        survives_the_loss_of_its_leader(
-            members, lambda member: member.ask()["isWritablePrimary"], "mongodb://{}/shop".format, tmp_path
+        members[0].execute({"replSetInitiate": {"_id": "three", "members": hosts, "settings": settings}})
+        check_leader_failover(
+            members, lambda member: member.execute()["isWritablePrimary"], "mongodb://{}/shop".format, tmp_path
         )

@@ -17,7 +17,7 @@ from tests.stores.support_providers import (
     PASSWORD,
     ServerContract,
     certificates,
-    refusal,
+    connection_error,
     take_and_release,
 )
 from tests.stores.support_servers import Server
@@ -48,7 +48,7 @@ class Mysql(Server):
         self.command += [f"--ssl-cert={self.home}/server.pem", f"--ssl-key={self.home}/server.pem"]
         self.command += ["--mysqlx=OFF" if kind == "mysql" else "--skip-grant-tables"]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         with importlib.import_module("pymysql").connect(
             host="127.0.0.1", port=self.port, user="root", autocommit=True
         ) as connection:
@@ -59,17 +59,17 @@ class Mysql(Server):
 @pytest.fixture(scope="module", params=["mysql", "mariadb"])
 def server(request: pytest.FixtureRequest) -> Iterator[Mysql]:
     with Mysql(request.param).running() as started:
-        started.ask("CREATE DATABASE shop")
+        started.execute("CREATE DATABASE shop")
         yield started
 
 
 class TestMysql(ServerContract):
     def test_every_change_of_server_starts_a_new_epoch(self, server: Mysql) -> None:
-        server.ask("CREATE DATABASE moves", "SET GLOBAL server_id = 1")
+        server.execute("CREATE DATABASE moves", "SET GLOBAL server_id = 1")
         with self.opened(server.url.replace("shop", "moves")) as store:
             epochs = [store.read("n/a", 5.0).epoch]
         for server_id in (2, 1):
-            server.ask(f"SET GLOBAL server_id = {server_id}")
+            server.execute(f"SET GLOBAL server_id = {server_id}")
             with self.opened(server.url.replace("shop", "moves")) as store:
                 epochs.append(store.read("n/a", 5.0).epoch)
         assert len(set(epochs)) == 3
@@ -79,30 +79,30 @@ class TestMysql(ServerContract):
 def test_backup_lock_and_table_rebuild_keep_the_epoch(server: Mysql) -> None:
     with TestMysql().opened(server.url) as store:
         epoch = store.read("n/a", 5.0).epoch
-        server.ask("FLUSH TABLES WITH READ LOCK", "UNLOCK TABLES", "FLUSH LOGS")
-        server.ask("OPTIMIZE TABLE shop.tenure_documents, shop.tenure_epoch")
+        server.execute("FLUSH TABLES WITH READ LOCK", "UNLOCK TABLES", "FLUSH LOGS")
+        server.execute("OPTIMIZE TABLE shop.tenure_documents, shop.tenure_epoch")
         assert store.read("n/a", 5.0).epoch == epoch
 
 
 def test_warnings_follow_the_settings(server: Mysql) -> None:
     with TestMysql().opened(server.url) as store:
         for value, warnings in ((2, 1), (1, 0)):
-            server.ask(f"SET GLOBAL innodb_flush_log_at_trx_commit = {value}")
+            server.execute(f"SET GLOBAL innodb_flush_log_at_trx_commit = {value}")
             promises = store.refresh(5.0)
             assert promises is not None
             assert len(promises.warnings) == warnings
 
 
 def test_replica_is_refused(server: Mysql) -> None:
-    server.ask("SET GLOBAL read_only = 1")
+    server.execute("SET GLOBAL read_only = 1")
     try:
-        assert "must name the primary" in refusal(server.url, tenure.Unavailable, 1.0)
+        assert "use the URL of the primary" in connection_error(server.url, tenure.Unavailable, 1.0)
     finally:
-        server.ask("SET GLOBAL read_only = 0")
+        server.execute("SET GLOBAL read_only = 0")
 
 
-def test_certificate_is_checked_if_the_url_asks(server: Mysql, tmp_path: os.PathLike[str]) -> None:
-    assert "CERTIFICATE_VERIFY_FAILED" in refusal(
+def test_certificate_is_verified_with_ssl_ca(server: Mysql, tmp_path: os.PathLike[str]) -> None:
+    assert "CERTIFICATE_VERIFY_FAILED" in connection_error(
         f"{server.url}?ssl-ca={certificates(str(tmp_path))}", tenure.Unavailable, 1.0
     )
     for options in (f"ssl_ca={server.authority}", "ssl-mode=REQUIRED"):
@@ -111,13 +111,13 @@ def test_certificate_is_checked_if_the_url_asks(server: Mysql, tmp_path: os.Path
 
 
 @pytest.mark.parametrize("server", ["mysql"], indirect=True)
-def test_account_that_may_not_create_tables_works_after_the_printed_sql(server: Mysql) -> None:
-    server.ask(
+def test_unprivileged_account_works_after_setup_sql(server: Mysql) -> None:
+    server.execute(
         "CREATE DATABASE locked", f"CREATE USER app IDENTIFIED BY '{PASSWORD}'", "GRANT SELECT ON locked.* TO app"
     )
     url = f"mysql://app:{PASSWORD}@127.0.0.1:{server.port}/locked"
-    assert "Access denied" in refusal(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
-    assert "CREATE TABLE IF NOT EXISTS tenure_documents" in refusal(url, tenure.UsageError)
-    server.ask("USE locked", *lookup.find(url).store().setup().split(";")[:-1])
+    assert "Access denied" in connection_error(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
+    assert "CREATE TABLE IF NOT EXISTS tenure_documents" in connection_error(url, tenure.UsageError)
+    server.execute("USE locked", *lookup.find(url).store().setup().split(";")[:-1])
     with tenure.connect(url) as coordinator:
         take_and_release(coordinator)

@@ -25,7 +25,7 @@ from tenure.fencing import fence
 from tenure.stores import connect, lookup
 from tenure.testing import StoreContract
 from tenure.types import Extended
-from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_servers import PgBouncer, Postgres, running
 from tests.support import eventually
 from tests.support_required import library
@@ -37,9 +37,9 @@ _databases = itertools.count()
 
 @pytest.fixture
 def url(server: Postgres) -> str:
-    """A database that tenure has never used."""
+    """The URL of a new database that tenure has never used."""
     name = f"shop{next(_databases)}"
-    server.ask(f"CREATE DATABASE {name}")
+    server.execute(f"CREATE DATABASE {name}")
     return server.url.removesuffix("postgres") + name
 
 
@@ -72,10 +72,10 @@ class TestBehindPgBouncer(StoreContract):
 
 
 def test_one_holder_under_kills_and_a_crash_of_the_server(server: Postgres, url: str, tmp_path: Path) -> None:
-    one_holder_at_a_time(f"{url}?grace=1", tmp_path, server.restart)
+    check_mutual_exclusion(f"{url}?grace=1", tmp_path, server.restart)
 
 
-def test_twenty_first_users_get_their_leases_at_once(url: str) -> None:
+def test_twenty_clients_can_initialize_concurrently(url: str) -> None:
     def first_use(number: int) -> bool:
         with tenure.connect(url, timeout=20) as coordinator:
             return held(coordinator, f"job-{number}", timeout=10).release()
@@ -84,8 +84,8 @@ def test_twenty_first_users_get_their_leases_at_once(url: str) -> None:
         assert all(threads.map(first_use, range(20)))
 
 
-def test_account_that_may_not_create_tables_is_shown_sql_that_works(server: Postgres, url: str) -> None:
-    server.ask("CREATE ROLE guest LOGIN")
+def test_unprivileged_account_works_after_setup_sql(server: Postgres, url: str) -> None:
+    server.execute("CREATE ROLE guest LOGIN")
     guest = url.replace("shop@", "guest@")
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
@@ -99,17 +99,17 @@ def test_account_that_may_not_create_tables_is_shown_sql_that_works(server: Post
         assert held(coordinator, timeout=2).release()
 
 
-def test_connection_limit_is_not_an_outage_to_run_in(server: Postgres, url: str) -> None:
-    server.ask("CREATE ROLE limited LOGIN IN ROLE shop")
+def test_connection_limit_does_not_trigger_run_anyway(server: Postgres, url: str) -> None:
+    server.execute("CREATE ROLE limited LOGIN IN ROLE shop")
     with tenure.connect(url.replace("shop@", "limited@"), timeout=0.5, wait=False) as coordinator:
-        server.ask("ALTER ROLE limited CONNECTION LIMIT 0")
+        server.execute("ALTER ROLE limited CONNECTION LIMIT 0")
         with pytest.raises(tenure.Unavailable, match="too many connections"):
             tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
-        server.ask("ALTER ROLE limited CONNECTION LIMIT 1")
+        server.execute("ALTER ROLE limited CONNECTION LIMIT 1")
         assert held(coordinator, timeout=10).release()
 
 
-def test_new_tables_that_a_publication_covers_are_logged(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_warns_if_publication_covers_new_tables(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE PUBLICATION everything FOR ALL TABLES")
     tenure.connect(url).close()
@@ -127,28 +127,28 @@ def test_process_resumes_when_dropped_tables_have_been_created_again(url: str) -
 
 
 @pytest.mark.parametrize("query", ["host=127.0.0.1%3A{0}&host=127.0.0.1%3A1", "host=127.0.0.1&host=127.0.0.2&port={0}"])
-def test_several_hosts_as_sqlalchemy_writes_them(server: Postgres, query: str) -> None:
+def test_sqlalchemy_multi_host_url(server: Postgres, query: str) -> None:
     tenure.connect(f"postgresql+asyncpg://shop@/postgres?{query.format(server.port)}").close()
 
 
 def test_call_that_times_out_keeps_its_connection(server: Postgres, url: str) -> None:
-    """On a server without free slots, the holder would not get another one."""
+    """On a server without free connection slots, the holder could not open a new connection."""
     sessions = (
         f"SELECT pid FROM pg_stat_activity WHERE application_name = 'tenure' AND datname = '{url.rpartition('/')[2]}'"
     )
     with tenure.connect(f"{url}?max_connections=1") as coordinator, psycopg.connect(url) as maintenance:
         held(coordinator).release()
-        eventually(lambda: len(server.ask(sessions)) == 1, 5.0, "the first contact's session has ended")
-        before = server.ask(sessions)
+        eventually(lambda: len(server.execute(sessions)) == 1, 5.0, "the initial session has ended")
+        before = server.execute(sessions)
         maintenance.execute("LOCK tenure_documents")
         with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
             coordinator.records.put("key", b"", timeout=0.2)
         maintenance.rollback()
         coordinator.records.put("key", b"")
-        assert server.ask(sessions) == before
+        assert server.execute(sessions) == before
 
 
-def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres, url: str) -> None:
+def test_tables_are_revoked_from_supabase_api_roles(server: Postgres, url: str) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE ROLE anon; CREATE ROLE authenticated")
         administrator.execute("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated")
@@ -157,7 +157,7 @@ def test_tables_are_closed_to_the_roles_of_supabases_public_api(server: Postgres
         assert administrator.execute(open_to).fetchall() == []
 
 
-def test_another_search_path_does_not_get_leases_of_its_own_unasked(url: str) -> None:
+def test_different_search_path_does_not_create_second_installation(url: str) -> None:
     tenant = f"{url}?options=-csearch_path%3Dtenant"
     tenure.connect(url).close()
     with psycopg.connect(tenant, autocommit=True) as administrator:
@@ -181,7 +181,7 @@ def test_first_host_that_hangs_leaves_time_for_the_second(server: Postgres) -> N
         tenure.connect(server.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout=5).close()
 
 
-def test_calls_that_gave_up_on_a_locked_table_leave_no_connections_behind(server: Postgres, url: str) -> None:
+def test_timed_out_calls_on_locked_table_leave_no_sessions(server: Postgres, url: str) -> None:
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     with tenure.connect(url) as coordinator, psycopg.connect(url) as maintenance:
         held(coordinator).release()
@@ -189,12 +189,12 @@ def test_calls_that_gave_up_on_a_locked_table_leave_no_connections_behind(server
         for call in (coordinator.acquire, coordinator.records.get):
             with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
                 call("job", timeout=0.1)
-        eventually(lambda: not server.ask(waiting), 5.0, "the server has given up, too")
+        eventually(lambda: not server.execute(waiting), 5.0, "the statements are cancelled")
 
 
 @pytest.fixture
 def tls(tmp_path: Path) -> Iterator[tuple[Postgres, str]]:
-    """A server that takes only TLS and a password, and a URL with both."""
+    """A server that requires TLS and a password, and a URL for it."""
     own, authority = Postgres(), trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     certificate = Path(own.home, "own.pem")
@@ -205,7 +205,7 @@ def tls(tmp_path: Path) -> Iterator[tuple[Postgres, str]]:
     Path(own.home, "data/pg_hba.conf").write_text("host all shop all trust\nhostssl all app all scram-sha-256\n")
     own.command += ["-c", "ssl=on", "-c", f"ssl_cert_file={certificate}", "-c", f"ssl_key_file={certificate}"]
     with own.running():
-        own.ask("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'right/horse'")
+        own.execute("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'right/horse'")
         yield own, own.url.replace("shop@", "app:right%2Fhorse@")
 
 
@@ -215,7 +215,7 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
     checked = f"{url}?sslmode=verify-full&sslrootcert={tmp_path}/ca.pem&channel_binding=require"
     with tenure.connect(checked) as one, tenure.connect(f"{url}?ssl=true") as other:
         assert one.records.put("key", bytes(65536)) == other.records.get("key")
-        own.ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
+        own.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
         held(one, lease_time=0.2)
         assert held(other, wait_time=10).release()
     with pytest.raises(AuthenticationError) as raised:
@@ -227,7 +227,7 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
 
 
 @pytest.mark.long
-def test_full_tls_records_do_not_hang_the_systems_libpq(url: str) -> None:
+def test_full_tls_records_do_not_hang_system_libpq(url: str) -> None:
     program = Path(__file__).with_name("program_large_records.py")
     subprocess.run([sys.executable, program, url], env={**os.environ, "PSYCOPG_IMPL": "python"}, check=True)
 
@@ -273,7 +273,7 @@ def test_holder_keeps_its_name_through_truncate(url: str) -> None:
 def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: Postgres, url: str) -> None:
     with tenure.connect(url, timeout=3) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
         query = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND query NOT LIKE 'LISTEN%%' AND query <> ''"
-        frozen = [pid for (pid,) in server.ask(query, [url.rpartition("/")[2]])]
+        frozen = [pid for (pid,) in server.execute(query, [url.rpartition("/")[2]])]
         with contextlib.ExitStack() as stack:
             for pid in frozen:
                 with contextlib.suppress(ProcessLookupError):
@@ -283,7 +283,7 @@ def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: 
 
 
 @pytest.mark.long
-def test_promoted_replica_that_lags_grants_no_held_name(server: Postgres) -> None:
+def test_lagging_promoted_replica_does_not_grant_held_lease(server: Postgres) -> None:
     with Postgres().running() as primary:
         connect.examine(lookup.find(f"{primary.url}?grace=2"), 5.0)
         with Postgres(primary).running() as replica:
@@ -294,7 +294,7 @@ def test_promoted_replica_that_lags_grants_no_held_name(server: Postgres) -> Non
                 lease = held(one, auto_extend=True)
                 primary.stop()
                 replica.start()
-                replica.ask("SELECT pg_promote()")
+                replica.execute("SELECT pg_promote()")
                 with tenure.connect(f"{replica.url}?grace=2") as other, held(other) as successor:
                     assert (lease.remaining(), successor.token > lease.token) == (0, True)
 
@@ -314,7 +314,7 @@ def _transaction(library: str, url: str) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("library", ["psycopg", "engine-psycopg", "session-psycopg2"])
-def test_successor_waits_for_a_fenced_transaction_and_the_next_one_is_refused(url: str, library: str) -> None:
+def test_fenced_transaction_delays_successor_and_stale_fence_fails(url: str, library: str) -> None:
     with tenure.connect(url, namespace="shop") as one, tenure.connect(url, namespace="shop") as other:
         lease = held(one)
         with _transaction(library, url) as connection:
@@ -346,7 +346,7 @@ def test_end_of_the_min_lease_time_does_not_abort_a_transaction(url: str) -> Non
         connection.commit()
 
 
-def test_fence_refuses_a_holder_that_does_not_know_of_its_loss(url: str) -> None:
+def test_fence_rejects_holder_unaware_of_lost_lease(url: str) -> None:
     with tenure.connect(url) as coordinator, held(coordinator) as lease, psycopg.connect(url) as connection:
         connection.execute("DELETE FROM tenure_documents WHERE key = 'n/job'")
         with pytest.raises(tenure.FencedError):
@@ -406,7 +406,8 @@ def test_fence_in_an_async_session(url: str, driver: str) -> None:
 DJANGO = """
 import sys, django.conf, pytest, tenure, tenure.fencing
 from django.db import connection, transaction
-database = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "USER": "shop", "PORT": sys.argv[2], "NAME": sys.argv[3]}
+database = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "USER": "shop"}
+database.update(PORT=sys.argv[2], NAME=sys.argv[3])
 django.conf.settings.configure(DATABASES={"default": database})
 with tenure.connect(sys.argv[1]).acquire("job") as lease:
     with transaction.atomic():
@@ -424,9 +425,9 @@ def test_fence_in_django(server: Postgres, url: str) -> None:
     subprocess.run([sys.executable, "-c", DJANGO, url, str(server.port), url.rpartition("/")[2]], check=True)
 
 
-def test_connections_are_few_and_end_with_the_coordinator(server: Postgres, url: str) -> None:
+def test_connections_are_limited_and_closed_with_coordinator(server: Postgres, url: str) -> None:
     def connections() -> int:
-        return len(server.ask("SELECT pid FROM pg_stat_activity WHERE datname = %s", [url.rpartition("/")[2]]))
+        return len(server.execute("SELECT pid FROM pg_stat_activity WHERE datname = %s", [url.rpartition("/")[2]]))
 
     with tenure.connect(url) as coordinator, ThreadPoolExecutor(16) as threads:
         assert all(

@@ -1,4 +1,4 @@
-"""The PostgreSQL provider's calls: batches, fenced transactions, cancellation and connections."""
+"""The PostgreSQL adapter: batches, fenced transactions, cancellation and connections."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def store(server: DurablePostgres) -> Iterator[Store]:
 
 @pytest.fixture
 def session(server: DurablePostgres) -> Iterator[Any]:
-    """A connection of the application. Its first statement starts a transaction."""
+    """An application connection. Its first statement starts a transaction."""
     with contextlib.closing(psycopg.connect(server.url)) as connection:
         yield connection
 
@@ -68,7 +68,7 @@ def test_locked_rows_fail_only_their_own_requests(store: Store, session: Any) ->
 
 
 def test_batch_skips_the_flush_only_if_no_write_is_durable(server: DurablePostgres, store: Store) -> None:
-    with ThreadPoolExecutor(1) as threads, server.standby_away():
+    with ThreadPoolExecutor(1) as threads, server.standby_down():
         assert many(store, Read("n/a"), Swap("n/a", None, document(durable=False)))[1][0]
         mixed = threads.submit(many, store, Swap("n/b", None, document(durable=False)), Swap("n/c", None, document()))
         eventually(lambda: server.backends(WAITS_FOR_STANDBY), TIMEOUT_S, "the commit waits")
@@ -91,7 +91,9 @@ def test_cached_plans_use_the_index_although_the_table_was_small(server: Durable
 def test_documents_are_not_compressed(server: DurablePostgres, store: Store) -> None:
     for size in (3000, 100_000):
         version = put(store, "r/a", document(value=b"x" * size))
-        ((stored,),) = server.ask("SELECT pg_column_size(value) FROM tenure_documents WHERE version = %s", [version])
+        ((stored,),) = server.execute(
+            "SELECT pg_column_size(value) FROM tenure_documents WHERE version = %s", [version]
+        )
         assert stored >= size
 
 
@@ -193,7 +195,7 @@ def test_fenced_transaction_delays_no_maintenance_but_prevents_truncate(server: 
         fence(session, store, 1)
         server.run(f"{server.url}?options=-clock_timeout%3D5s", "VACUUM FULL tenure_documents")
         with pytest.raises(psycopg.errors.ObjectInUse):
-            server.ask("TRUNCATE tenure_documents")
+            server.execute("TRUNCATE tenure_documents")
 
 
 def test_end_transactions_terminates_only_the_transactions_of_these_tokens(
@@ -227,7 +229,7 @@ def test_end_transactions_names_the_privilege_that_it_needs(server: DurablePostg
         with pytest.raises(tenure.Unavailable, match="pg_signal_backend") as raised:
             store.end_transactions("n/a", (1,), TIMEOUT_S)
         assert raised.value.answered
-        server.ask(f"GRANT pg_signal_backend TO {server.run(own, 'SELECT current_user')[0][0]}")
+        server.execute(f"GRANT pg_signal_backend TO {server.run(own, 'SELECT current_user')[0][0]}")
         store.end_transactions("n/a", (1,), TIMEOUT_S)
         takeover = document(2, fences=(1,))
         eventually(lambda: store.swap("n/a", version, takeover, TIMEOUT_S)[0], TIMEOUT_S, "the takeover succeeds")
@@ -242,7 +244,7 @@ def test_calls_that_time_out_without_the_standby_leave_no_backends(server: Durab
         url = stack.enter_context(PgBouncer(server).running()).url if pooled else server.url
         store = stack.enter_context(opened(url, os.urandom(4).hex()))
         put(store, "n/a")
-        with server.standby_away():
+        with server.standby_down():
             for number in range(3):
                 with pytest.raises((TimeoutError, tenure.Unavailable)):
                     store.swap(f"n/{number}", None, document(), 0.15)
@@ -260,14 +262,14 @@ store.open(10)
 with pytest.raises(TimeoutError):
     store.swap("n/a", None, Document("1", b"{}"), 1)
 """
-    with server.standby_away():
+    with server.standby_down():
         environment = {**os.environ, "PSYCOPG_IMPL": "python"}
         subprocess.run([sys.executable, "-c", program, server.url], env=environment, check=True)
         eventually(lambda: not server.backends(WAITS_FOR_STANDBY), TIMEOUT_S, "no backend waits")
 
 
 def test_close_cancels_a_call_in_progress(server: DurablePostgres, store: Store) -> None:
-    with ThreadPoolExecutor(1) as threads, server.standby_away():
+    with ThreadPoolExecutor(1) as threads, server.standby_down():
         swap = threads.submit(store.swap, "n/a", None, document(), 60.0)
         eventually(lambda: server.backends(WAITS_FOR_STANDBY), TIMEOUT_S, "the commit waits")
         store.close()
@@ -279,19 +281,19 @@ def test_write_whose_commit_was_cancelled_is_hidden_until_it_is_replicated(serve
     quiet = f"{server.url}?options=-cclient_min_messages%3Derror"
     with opened(quiet, "cancelled") as store, ThreadPoolExecutor(1) as threads:
         old, new = put(store, "n/a"), document()
-        with server.standby_away():
+        with server.standby_down():
             swap = threads.submit(store.swap, "n/a", old, new, 60.0)
             eventually(lambda: server.backends(WAITS_FOR_STANDBY), TIMEOUT_S, "the commit waits")
-            server.ask("SELECT pg_cancel_backend(%s)", server.backends(WAITS_FOR_STANDBY))
+            server.execute("SELECT pg_cancel_backend(%s)", server.backends(WAITS_FOR_STANDBY))
             assert isinstance(swap.exception(), ConnectionError)
-            assert server.ask("SELECT key FROM tenure_documents WHERE version = %s", [new.id]) == [("n/a",)]
+            assert server.execute("SELECT key FROM tenure_documents WHERE version = %s", [new.id]) == [("n/a",)]
             assert store.read("n/b", TIMEOUT_S).value is None
             read, refused, other = many(store, Read("n/a"), Swap("n/a", old, document()), Read("n/b"), timeout=1.0)
             assert (type(read), type(refused), other.value) == (tenure.Unavailable, tenure.Unavailable, None)
             with pytest.raises(tenure.Unavailable):
                 store.scan("n/", None, 0.2)
         assert store.read("n/a", TIMEOUT_S).version == new.id
-        with server.standby_away():
+        with server.standby_down():
             assert store.read("n/a", TIMEOUT_S).version == new.id
 
 
@@ -343,10 +345,10 @@ def test_listener_notices_a_connection_that_died_silently(
             assert isinstance(listener.exception(TIMEOUT_S), TimeoutError)
 
 
-def test_connection_to_a_primary_that_has_lost_its_standby_is_not_kept(server: DurablePostgres, store: Store) -> None:
+def test_connection_is_dropped_after_standby_wait_times_out(server: DurablePostgres, store: Store) -> None:
     """The standby may have been promoted, and only a new connection would find it."""
     put(store, "n/a")
     before = set(server.backends())
-    with server.standby_away(), pytest.raises(TimeoutError):
+    with server.standby_down(), pytest.raises(TimeoutError):
         store.swap("n/b", None, document(), 0.5)
     eventually(lambda: before - set(server.backends()), TIMEOUT_S, "the connection is closed")

@@ -1,4 +1,4 @@
-"""Which events of a PostgreSQL server start a new epoch, and which promises its settings allow."""
+"""Which events on a PostgreSQL server start a new epoch, and which guarantees follow from its settings."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def described(url: str) -> EpochInfo:
         return info
 
 
-def assert_other_data(before: EpochInfo, after: EpochInfo, since: float) -> None:
+def assert_new_database_id(before: EpochInfo, after: EpochInfo, since: float) -> None:
     assert not after.epoch.startswith(FIRST_EPOCH)
     assert after.epoch != before.epoch
     assert after.database not in ("", before.database)
@@ -104,17 +104,17 @@ def test_base_backup_and_clean_restart_keep_the_epoch(server: DurablePostgres, u
         "DROP TABLE tenure_documents",
     ],
 )
-def test_emptied_table_is_other_data(server: DurablePostgres, url: str, sql: str) -> None:
+def test_emptied_table_changes_database_id(server: DurablePostgres, url: str, sql: str) -> None:
     before, since = described(url), server.now()
     server.run(as_superuser(url), sql)
-    assert_other_data(before, described(url), since)
+    assert_new_database_id(before, described(url), since)
 
 
-def test_database_created_from_a_template_is_other_data(server: DurablePostgres, url: str) -> None:
+def test_template_copy_changes_database_id(server: DurablePostgres, url: str) -> None:
     before, since = described(url), server.now()
     base, _, name = url.rpartition("/")
-    server.ask(f"CREATE DATABASE copy_of_{name} TEMPLATE {name}")
-    assert_other_data(before, described(f"{base}/copy_of_{name}"), since)
+    server.execute(f"CREATE DATABASE copy_of_{name} TEMPLATE {name}")
+    assert_new_database_id(before, described(f"{base}/copy_of_{name}"), since)
     assert described(url) == before
 
 
@@ -126,14 +126,14 @@ def test_database_created_from_a_template_is_other_data(server: DurablePostgres,
         ("DELETE FROM tenure_documents", "--data-only"),
     ],
 )
-def test_restored_dump_is_other_data(server: DurablePostgres, url: str, preparation: str, option: str) -> None:
+def test_restored_dump_changes_database_id(server: DurablePostgres, url: str, preparation: str, option: str) -> None:
     before = described(url)
     server.tool("pg_dump", "--format=custom", "--no-sync", "--file=dump", url)
     since = server.now()
     server.run(url, preparation)
     server.tool("pg_restore", option, "--dbname", as_superuser(url), "dump")
     after = described(url)
-    assert_other_data(before, after, since)
+    assert_new_database_id(before, after, since)
     assert after.last_write is not None
     assert after.last_write < since
 
@@ -155,7 +155,7 @@ def test_nothing_is_written_until_a_restore_has_created_the_indexes(server: Dura
 
 
 @pytest.mark.parametrize("crash", ["crash_one_backend", pytest.param("restart", marks=pytest.mark.long)])
-def test_crash_is_dated_when_it_happened(server: DurablePostgres, url: str, crash: str) -> None:
+def test_crash_time_is_accurate(server: DurablePostgres, url: str, crash: str) -> None:
     before, writing = described(url), server.now()
     with opened(url) as store, opened(url, "other") as other:
         put(store, "n/a")
@@ -164,7 +164,7 @@ def test_crash_is_dated_when_it_happened(server: DurablePostgres, url: str, cras
     crashing = server.now()
     getattr(server, crash)()
     recovered = server.now()
-    server.ask("CHECKPOINT")
+    server.execute("CHECKPOINT")
     with opened(url) as store:
         put(store, "n/a")
     after = described(url)
@@ -186,7 +186,7 @@ def test_epoch_that_was_deleted_by_hand_is_not_dated_before_the_last_write(serve
     assert began > since
 
 
-def test_server_that_hides_its_functions_still_has_epochs(server: DurablePostgres) -> None:
+def test_epochs_work_without_access_to_system_functions(server: DurablePostgres) -> None:
     url = server.new_database()
     functions = "pg_control_system, pg_control_checkpoint, pg_walfile_name, pg_stat_get_archiver"
     server.run(url, f"REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC")
@@ -213,12 +213,12 @@ def test_new_timeline_is_dated_after_the_last_lost_write(primary: DurablePostgre
         lost = primary.now()
         primary.stop()
         if event == "promotion":
-            copy.ask("SELECT pg_promote()")
+            copy.execute("SELECT pg_promote()")
         else:
             Path(copy.home, "data/standby.signal").rename(Path(copy.home, "data/recovery.signal"))
             stack.enter_context(copy.running())
-        eventually(lambda: copy.ask("SELECT pg_is_in_recovery()") == [(False,)], 30.0, "the recovery has ended")
-        copy.ask("CHECKPOINT")
+        eventually(lambda: copy.execute("SELECT pg_is_in_recovery()") == [(False,)], 30.0, "the recovery has ended")
+        copy.execute("CHECKPOINT")
         promoted = copy.now()
         eventually(lambda: copy.now() > promoted + 1.5, TIMEOUT_S, "time has passed without a client")
         after = described(url.replace(str(primary.port), str(copy.port)))
@@ -287,14 +287,14 @@ def test_backups_and_logical_replication_are_not_standbys(
     server: DurablePostgres, url: str, connections: int, tool: str
 ) -> None:
     streaming = "SELECT pid FROM pg_stat_replication WHERE state IN ('backup', 'streaming')"
-    # An ordinary role can recognise pg_receivewal only by its default name.
+    # An unprivileged role can recognize pg_receivewal only by its default application name.
     source = server.url if "receivewal" in tool else f"{server.url}?application_name=x{os.getpid()}"
     with (
         opened(url) as ordinary,
         opened(server.url) as superuser,
         server.tool_running(*tool.split(), "-d", source),
     ):
-        eventually(lambda: len(server.ask(streaming)) == connections, 30.0, "the tool is streaming")
+        eventually(lambda: len(server.execute(streaming)) == connections, 30.0, "the tool is streaming")
         assert (records(ordinary), records(superuser)) == ("durable", "durable")
 
 

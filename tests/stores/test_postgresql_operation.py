@@ -1,4 +1,4 @@
-"""Leases, jobs and schedules on PostgreSQL, through the events that happen to a database in production."""
+"""Leases, jobs and schedules on PostgreSQL during crashes, backups, configuration changes and other incidents."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ with psycopg.connect(url) as connection, connection.cursor() as cursor:
 @pytest.mark.long
 @pytest.mark.parametrize("revoked", [False, True], ids=["expired", "revoked"])
 @pytest.mark.parametrize("statement", ["executemany", "COPY"])
-def test_successor_ends_the_transaction_of_a_holder_that_froze_inside_a_statement(
+def test_successor_terminates_transaction_frozen_mid_statement(
     server: DurablePostgres, url: str, statement: str, revoked: bool
 ) -> None:
     server.run(url, "CREATE TABLE invoices (line text)")
@@ -147,7 +147,7 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         first_due = (recovered // 6 + 1) * 6
         eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first time after the crash has run")
         assert first_due in [due.timestamp() for due in times]
-        # Crash recovery loses no confirmed write, so not even a time that fell into the outage is in question.
+        # Crash recovery loses no committed writes, so even a run that was due during the outage is not suspect.
         assert [run for run in coordinator.jobs.runs() if run.state == "failed" or run.suspect_since] == []
         assert "lost_writes" not in [each.reason for each in coordinator.jobs.state("schedule").skipped]
 
@@ -155,7 +155,7 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
 @pytest.mark.long
 def test_promises_ignore_a_backup_and_follow_the_settings(server: DurablePostgres, url: str) -> None:
     with server.tool_running("pg_basebackup", "-d", server.url, "-D", "slow", "--checkpoint=fast", "--max-rate=32k"):
-        eventually(lambda: len(server.ask("SELECT pid FROM pg_stat_replication")) == 2, 30.0, "the backup runs")
+        eventually(lambda: len(server.execute("SELECT pid FROM pg_stat_replication")) == 2, 30.0, "the backup runs")
         with tenure.connect(url) as coordinator, held(coordinator, auto_extend=True):
             job = tenure.job(coordinator, "mail")(lambda run: run.step("send", lambda key: None))
             assert job.run("a").state == "done"
@@ -169,16 +169,16 @@ def _login_refused(server: DurablePostgres, name: str, how: str) -> Iterator[Non
     rules = Path(server.home, "data/pg_hba.conf")
     original = rules.read_text()
     if how == "NOLOGIN":
-        server.ask(f"ALTER ROLE {name} NOLOGIN")
+        server.execute(f"ALTER ROLE {name} NOLOGIN")
     else:
-        server.ask(f"ALTER ROLE {name} PASSWORD 'changed'")
+        server.execute(f"ALTER ROLE {name} PASSWORD 'changed'")
         rules.write_text(f"host all {name} all {how}\n{original}")
-        server.ask("SELECT pg_reload_conf()")
+        server.execute("SELECT pg_reload_conf()")
     try:
         yield
     finally:
         rules.write_text(original)
-        server.ask(f"ALTER ROLE {name} LOGIN; SELECT pg_reload_conf()")
+        server.execute(f"ALTER ROLE {name} LOGIN; SELECT pg_reload_conf()")
 
 
 @pytest.mark.long
@@ -195,7 +195,9 @@ def test_schedule_and_job_resume_after_the_role_was_refused(server: DurablePostg
         with _login_refused(server, role(url), how):
             until = time.monotonic() + 3.0
             terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s"
-            eventually(lambda: not server.ask(terminate, [role(url)]) and time.monotonic() > until, 30.0, "3 s pass")
+            eventually(
+                lambda: not server.execute(terminate, [role(url)]) and time.monotonic() > until, 30.0, "3 s pass"
+            )
             before = len(times), len(runs)
         eventually(lambda: len(times) > before[0] + 1 and len(runs) > before[1] + 1, 40.0, "both have resumed")
 
@@ -239,7 +241,7 @@ def test_idle_django_worker_holds_at_most_two_connections(server: DurablePostgre
     server.run(url, "CREATE TABLE calls ()")
 
     def sessions() -> list[tuple[str]]:
-        found: list[tuple[str]] = server.ask(
+        found: list[tuple[str]] = server.execute(
             "SELECT application_name FROM pg_stat_activity WHERE usename = %s", [role(url)]
         )
         return found
@@ -304,10 +306,10 @@ def test_calls_that_time_out_without_the_standby_do_not_pile_up(server: DurableP
 
     with ThreadPoolExecutor(4) as threads, contextlib.ExitStack() as stack:
         coordinator = stack.enter_context(tenure.connect(f"{url}?max_connections=3"))
-        with server.standby_away():
+        with server.standby_down():
             assert max(threads.map(attempt, range(40))) <= 3
         assert held(coordinator, "job-0", wait_time=20).release()
-        with server.standby_away():
+        with server.standby_down():
             attempt(0)
             stack.close()
             eventually(lambda: not server.backends(), TIMEOUT_S, "all sessions have ended")

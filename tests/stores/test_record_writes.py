@@ -1,4 +1,4 @@
-"""Record writes without a lease on a store: their cost, purging, and the messages that they carry."""
+"""Record writes without a lease on a store: their cost, purging, and the notifications that they send."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.stores.rules.bodies import RecordBody
 from tenure.stores.runner import StoreLoop
 from tenure.stores.store import Read, Swap
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import held, lose_next_answer
+from tests.stores.support_memory import held, lose_next_response
 from tests.stores.support_memory import url as url
 from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
@@ -33,16 +33,16 @@ def other(url: str) -> Iterator[tenure.Coordinator]:
 
 @pytest.fixture
 def requests(monkeypatch: pytest.MonkeyPatch) -> list[type]:
-    """The kinds of the requests that were sent for records."""
+    """A list that collects the type of every request that is sent for a record."""
     sent: list[type] = []
-    ask = StoreLoop._ask
+    original = StoreLoop._execute
 
     def counted(loop: StoreLoop, request: Any, timeout_s: float) -> object:
         if getattr(request, "key", "").startswith("r/"):
             sent.append(type(request))
-        return ask(loop, request, timeout_s)
+        return original(loop, request, timeout_s)
 
-    monkeypatch.setattr(StoreLoop, "_ask", counted)
+    monkeypatch.setattr(StoreLoop, "_execute", counted)
     return sent
 
 
@@ -101,7 +101,7 @@ def test_creating_an_existing_record_is_refused_with_one_swap(
     assert requests == [Swap]
 
 
-def test_stale_cache_never_decides_the_answer(coordinator: tenure.Coordinator, other: tenure.Coordinator) -> None:
+def test_stale_cache_does_not_affect_results(coordinator: tenure.Coordinator, other: tenure.Coordinator) -> None:
     first = write(coordinator, b"one")
     write(other, b"two")
     with pytest.raises(VersionConflictError):
@@ -135,35 +135,35 @@ def test_cache_is_bounded_in_bytes() -> None:
     assert [key for key in "abcde" if cache.take(key)] == list("bcde")
 
 
-def test_creation_whose_answer_was_lost_happens_once(
+def test_create_with_lost_response_is_applied_once(
     coordinator: tenure.Coordinator, other: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator.records.get("reads-the-clock")
-    lose_next_answer(monkeypatch, "r/", lambda: write(other, b"later"))
+    lose_next_response(monkeypatch, "r/", lambda: write(other, b"later"))
     created, found = write(coordinator, b"one", 0), other.records.get("key")
     assert found is not None
     assert (found.value, found.version > created.version) == (b"later", True)
 
 
-def test_lost_answer_is_indeterminate_after_a_purge(
+def test_lost_response_is_indeterminate_after_purge(
     coordinator: tenure.Coordinator, other: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version = write(coordinator, b"one").version
-    lose_next_answer(monkeypatch, "r/", lambda: write(other, None, purge=True))
+    lose_next_response(monkeypatch, "r/", lambda: write(other, None, purge=True))
     with pytest.raises(Indeterminate):
         write(coordinator, b"two", version)
 
 
-def test_purge_whose_answer_was_lost_spares_a_newer_record(
+def test_retried_purge_keeps_newer_record(
     coordinator: tenure.Coordinator, other: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(coordinator, b"one")
-    lose_next_answer(monkeypatch, "r/", lambda: write(other, b"newer"))
+    lose_next_response(monkeypatch, "r/", lambda: write(other, b"newer"))
     assert write(coordinator, None, purge=True) is True
     assert other.records.get("key") is not None
 
 
-def test_subscribers_hear_record_writes_only(
+def test_subscribers_receive_only_record_messages(
     coordinator: tenure.Coordinator, other: tenure.Coordinator, url: str
 ) -> None:
     messages, _ = subscribe(coordinator)
@@ -180,7 +180,7 @@ def test_subscribers_hear_record_writes_only(
     assert stored(url) == []
 
 
-def test_process_without_a_listener_hears_itself_until_it_unsubscribes(url: str) -> None:
+def test_own_messages_are_delivered_without_listener(url: str) -> None:
     with tenure.connect(f"{url}?max_connections=2") as coordinator:
         (messages, end), (others, _) = subscribe(coordinator), subscribe(coordinator)
         write(coordinator, b"", message="first")

@@ -18,7 +18,7 @@ import tenure
 from tenure.errors import AuthenticationError, LossReason
 from tenure.stores.store import Read, Swap
 from tenure.testing import StoreContract
-from tests.stores.support_kills import one_holder_at_a_time
+from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_redis import TIMEOUT_S, cluster, document, info, opened, put
 from tests.stores.support_servers import Redis, running
 from tests.support import eventually
@@ -47,7 +47,7 @@ class TestValkey(StoreContract):
 
 @pytest.mark.long
 class TestCluster(StoreContract):
-    """The URL names a node that has no slot."""
+    """Runs the contract with a URL for a Cluster node that has no slots, so that requests are redirected."""
 
     @pytest.fixture(scope="class")
     @classmethod
@@ -56,31 +56,31 @@ class TestCluster(StoreContract):
             yield empty.url
 
 
-def test_one_holder_under_kills_and_a_restart_that_forgets_all(server: Redis, tmp_path: Path) -> None:
-    one_holder_at_a_time(f"{server.url}?grace=1&namespace=kills", tmp_path, server.restart)
+def test_mutual_exclusion_under_kills_and_restart_with_data_loss(server: Redis, tmp_path: Path) -> None:
+    check_mutual_exclusion(f"{server.url}?grace=1&namespace=kills", tmp_path, server.restart)
 
 
-def test_first_lease_waits_and_says_so_unless_init_has_run(server: Redis, caplog: pytest.LogCaptureFixture) -> None:
+def test_first_lease_waits_for_grace_period_unless_initialized(server: Redis, caplog: pytest.LogCaptureFixture) -> None:
     url = f"{server.url}?namespace=first"
     with tenure.connect(url) as coordinator:
         assert not coordinator.ready()
-        with pytest.raises(tenure.Unavailable, match=r"grants nothing for another (29|30).*tenure init"):
+        with pytest.raises(tenure.Unavailable, match=r"grace period for another (29|30).*tenure init"):
             coordinator.acquire("job", timeout=0.5)
-        eventually(lambda: "store.grace" in caplog.text, 5.0, "the log says so")
+        eventually(lambda: "store.grace" in caplog.text, 5.0, "the grace period is logged")
         assert command("init", "--connect", url).stdout.endswith("is ready\n")
         assert coordinator.acquire("job", lease_time=0.1, timeout=0.5)
-    with pytest.raises(tenure.UsageError, match="grace=30, and this process has grace=5"):
+    with pytest.raises(tenure.UsageError, match="grace=5, but the store is set up with grace=30"):
         tenure.connect(f"{url}&grace=5")
 
 
-def test_grace_period_is_watched_only_once_without_clocks(server: Redis) -> None:
+def test_grace_period_is_not_repeated_with_clocks_none(server: Redis) -> None:
     url = f"{server.url}?grace=0.5&clocks=none&namespace=watched"
     with tenure.connect(url) as first, tenure.connect(url) as later:
         eventually(first.ready, 5.0, "the grace period is over")
         assert later.ready()
 
 
-def test_once_asks_whether_its_command_may_run_again(server: Redis) -> None:
+def test_once_requires_allow_ephemeral(server: Redis) -> None:
     refused = command("once", "schema", "--connect", f"{server.url}?grace=0&namespace=once", "--", "echo", "ran")
     assert (refused.returncode, refused.stdout, "--allow-ephemeral" in refused.stderr) == (2, "", True)
 
@@ -93,7 +93,7 @@ def test_tls_checks_the_certificate(tmp_path: Path) -> None:
     with Redis(f"tls-port {port}", "tls-auth-clients no", *files).running():
         with tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_ca_certs={tmp_path}/ca.pem") as coordinator:
             assert coordinator.records.put("key", bytes(65536)) == coordinator.records.get("key")
-        # Celery spells the parameter like this.
+        # Celery URLs use this spelling.
         tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_NONE").close()
         with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
             tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_REQUIRED", timeout=1)
@@ -115,7 +115,7 @@ def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None
         "user default on nopass ~* &* +@all -zrem",
     ],
 )
-def test_server_that_withholds_a_command_is_refused_with_advice(setting: str) -> None:
+def test_disabled_command_error_lists_required_commands(setting: str) -> None:
     with Redis(setting).running() as own, pytest.raises(tenure.UsageError, match=r"\+info"):
         tenure.connect(own.url, timeout=2)
 
@@ -126,7 +126,7 @@ def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
         lease = one.acquire("job", lease_time=600)
         assert lease is not None
         assert (lease.remaining() <= 1, lease.confidence) == (True, "held")
-        server.ask("FLUSHALL")
+        server.execute("FLUSHALL")
         assert other.acquire("job") is None
         assert (lease.warnings, lease.release()) == (0, True)
 
@@ -137,9 +137,9 @@ def test_holder_keeps_its_name_through_eviction() -> None:
     with own.running(), tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
         lease = one.acquire("job", auto_extend=True)
         assert lease is not None
-        own.ask("CONFIG", "SET", "maxmemory", 1)
-        eventually(lambda: "evicted_keys:0" not in own.ask("INFO", "stats"), 5.0, "the namespace is evicted")
-        own.ask("CONFIG", "SET", "maxmemory", 0)
+        own.execute("CONFIG", "SET", "maxmemory", 1)
+        eventually(lambda: "evicted_keys:0" not in own.execute("INFO", "stats"), 5.0, "the namespace is evicted")
+        own.execute("CONFIG", "SET", "maxmemory", 0)
         assert other.acquire("job") is None
         assert lease.release()
 
@@ -149,7 +149,7 @@ def test_holder_keeps_its_name_when_sentinel_promotes_a_replica() -> None:
     with contextlib.ExitStack() as stack:
         primary = stack.enter_context(Redis().running())
         stack.enter_context(Redis(f"replicaof 127.0.0.1 {primary.port}").running())
-        eventually(lambda: "state=online" in primary.ask("INFO", "replication"), 20.0, "the replica follows")
+        eventually(lambda: "state=online" in primary.execute("INFO", "replication"), 20.0, "the replica follows")
         watching = (f"sentinel monitor shop 127.0.0.1 {primary.port} 1", "sentinel down-after-milliseconds shop 500")
         sentinel = stack.enter_context(Redis(*watching, sentinel=True).running())
         url = f"redis+sentinel://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{sentinel.port}/shop/1?grace=8"
@@ -177,7 +177,9 @@ def test_outage_is_unavailable_and_ends_the_lease() -> None:
 @pytest.mark.long
 def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:
     url = f"redis://app:right-horse@127.0.0.1:{server.port}?grace=0&namespace=acl"
-    server.ask(*command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split())
+    server.execute(
+        *command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split()
+    )
     with tenure.connect(url) as coordinator:
         assert coordinator.acquire("job", lease_time=0.3)
         assert [lease.name for lease in coordinator.leases()] == ["job"]
@@ -194,36 +196,36 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
         assert all(
             words in examined.stdout for words in ("Eviction", "nothing is granted for another", "Records may go back")
         )
-        own.ask("REPLICAOF", "127.0.0.1", server.port)
+        own.execute("REPLICAOF", "127.0.0.1", server.port)
         with pytest.raises(tenure.Unavailable, match="replica"):
             tenure.connect(own.url, timeout=0.3)
-        own.ask("REPLICAOF", "NO", "ONE")
+        own.execute("REPLICAOF", "NO", "ONE")
 
 
-def test_listing_costs_what_it_returns(server: Redis) -> None:
+def test_scan_cost_is_independent_of_other_keys(server: Redis) -> None:
     with opened(server.url, "listing") as store:
         finished = [part for number in range(20_000) for part in (0, f"r/done/{number} {'0' * 16}{{}}")]
-        server.ask("ZADD", "tenure:listing", *finished)
+        server.execute("ZADD", "tenure:listing", *finished)
         put(store, "r/open/1")
-        server.ask("CONFIG", "RESETSTAT")
+        server.execute("CONFIG", "RESETSTAT")
         found, cursor = store.scan("r/open/", None, TIMEOUT_S)
     assert (list(found), cursor) == (["r/open/1"], None)
-    calls = re.findall(r"cmdstat_(\w+):calls=(\d+)", server.ask("INFO", "commandstats"))
-    # One range is the epoch, and the other is the page.
+    calls = re.findall(r"cmdstat_(\w+):calls=(\d+)", server.execute("INFO", "commandstats"))
+    # One ZRANGEBYLEX reads the epoch, and the other reads the page.
     assert dict(calls) == {"evalsha": "1", "info": "1", "time": "1", "zrangebylex": "2"}
 
 
 def test_batch_is_one_request(server: Redis) -> None:
     with opened(server.url, "batch") as store:
-        server.ask("CONFIG", "RESETSTAT")
+        server.execute("CONFIG", "RESETSTAT")
         store.many([*(Swap(f"n/{number}", None, document()) for number in range(63)), Read("n/a")], TIMEOUT_S)
     assert info(server, "commandstats")["cmdstat_evalsha"].startswith("calls=1,")
 
 
-def test_full_server_refuses_a_write_but_keeps_the_document_and_serves_the_rest_of_the_batch() -> None:
+def test_out_of_memory_fails_only_the_write_in_a_batch() -> None:
     with Redis().running() as own, opened(own.url) as store:
         kept, deleted = put(store, "n/kept"), put(store, "n/deleted")
-        own.ask("CONFIG", "SET", "maxmemory", 1)
+        own.execute("CONFIG", "SET", "maxmemory", 1)
         requests = [Swap("n/kept", kept.version, document()), Swap("n/deleted", deleted.version, None), Read("n/kept")]
         refused, deletion, seen = cast(Any, store.many(cast(Any, requests), TIMEOUT_S))
     assert isinstance(refused, tenure.Unavailable)
@@ -231,13 +233,13 @@ def test_full_server_refuses_a_write_but_keeps_the_document_and_serves_the_rest_
 
 
 def test_key_of_another_type_is_refused_and_left_alone(server: Redis) -> None:
-    server.ask("HSET", "tenure:hash", "root", "{}")
+    server.execute("HSET", "tenure:hash", "root", "{}")
     with pytest.raises(tenure.UsageError, match="earlier version of tenure"):
         tenure.connect(server.url, namespace="hash")
-    assert server.ask("HGETALL", "tenure:hash") == ["root", "{}"]
+    assert server.execute("HGETALL", "tenure:hash") == ["root", "{}"]
 
 
-def test_parameters_of_the_pool_of_redis_py_are_accepted(server: Redis) -> None:
+def test_redis_py_pool_parameters_are_accepted(server: Redis) -> None:
     parameters = (
         "max_connections=20&timeout=5&health_check_interval=30&retry_on_timeout=true&socket_timeout=5&protocol=3"
         "&socket_connect_timeout=5&socket_keepalive=true&client_name=shop&decode_responses=true&encoding=utf-8&db=2"

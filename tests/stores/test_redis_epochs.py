@@ -1,4 +1,4 @@
-"""Which events on a Redis server start a new epoch, and how they are dated."""
+"""Which events on a Redis server start a new epoch, and which start time is recorded for it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def other(server: Redis) -> Iterator[Redis]:
 
 
 def current(url: str) -> tuple[str, float]:
-    """The epoch and its beginning, as a new process sees them."""
+    """Return the current epoch and its start time, as a new process would see them."""
     with opened(url) as store:
         described = store.describe_epoch(TIMEOUT_S)
         assert described is not None
@@ -37,7 +37,7 @@ def current(url: str) -> tuple[str, float]:
 
 
 def free_backlog(server: Redis) -> None:
-    server.ask("CONFIG", "SET", "repl-backlog-ttl", 1)
+    server.execute("CONFIG", "SET", "repl-backlog-ttl", 1)
     eventually(lambda: info(server, "replication")["repl_backlog_active"] == "0", PATIENCE_S, "the backlog is freed")
 
 
@@ -51,7 +51,7 @@ def test_backups_keep_the_epoch(server: Redis) -> None:
     assert info(server, "replication")["master_replid"] != replid
     for command in (("BGSAVE", "SCHEDULE"), ("BGREWRITEAOF",), ("SCRIPT", "FLUSH"), ("CONFIG", "RESETSTAT")):
         assert current(server.url) == before
-        server.ask(*command)
+        server.execute(*command)
     assert current(server.url) == before
 
 
@@ -66,17 +66,17 @@ def test_attaching_and_detaching_a_replica_keep_the_epoch(server: Redis, other: 
 @pytest.mark.long
 def test_promoted_server_keeps_its_epoch_when_its_backlog_expires(server: Redis, other: Redis) -> None:
     follow(server, other)
-    server.ask("REPLICAOF", "NO", "ONE")
+    server.execute("REPLICAOF", "NO", "ONE")
     before = current(server.url)
     free_backlog(server)
     assert current(server.url) == before
-    server.ask("CONFIG", "RESETSTAT")
+    server.execute("CONFIG", "RESETSTAT")
     download_backup(server)
     assert current(server.url) == before
 
 
 def flush(server: Redis, other: Redis) -> Redis:
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     return server
 
 
@@ -86,7 +86,7 @@ def restart(server: Redis, other: Redis) -> Redis:
 
 
 def restore(server: Redis, other: Redis) -> Redis:
-    server.ask("SAVE")
+    server.execute("SAVE")
     other.stop()
     shutil.copy(f"{server.home}/dump.rdb", other.home)
     other.start()
@@ -95,7 +95,7 @@ def restore(server: Redis, other: Redis) -> Redis:
 
 def fail_over(server: Redis, other: Redis) -> Redis:
     follow(other, server)
-    other.ask("REPLICAOF", "NO", "ONE")
+    other.execute("REPLICAOF", "NO", "ONE")
     return other
 
 
@@ -119,9 +119,7 @@ def fail_over_and_back_long_ago(server: Redis, other: Redis) -> Redis:
         pytest.param(fail_over_and_back_long_ago, marks=pytest.mark.long),
     ],
 )
-def test_possible_loss_starts_an_epoch_that_is_not_dated_before_it(
-    server: Redis, other: Redis, event: Callable[[Redis, Redis], Redis]
-) -> None:
+def test_possible_loss_starts_new_epoch(server: Redis, other: Redis, event: Callable[[Redis, Redis], Redis]) -> None:
     old, _ = current(server.url)
     before = time.time()
     primary = event(server, other)
@@ -133,7 +131,7 @@ def test_possible_loss_starts_an_epoch_that_is_not_dated_before_it(
 
 def test_restoring_one_backup_twice_starts_two_epochs(server: Redis) -> None:
     epochs = {current(server.url)[0]}
-    server.ask("SAVE")
+    server.execute("SAVE")
     for _ in range(2):
         server.restart()
         epochs.add(current(server.url)[0])
@@ -141,9 +139,9 @@ def test_restoring_one_backup_twice_starts_two_epochs(server: Redis) -> None:
 
 
 @pytest.mark.long
-def test_restart_is_dated_when_it_happened(server: Redis) -> None:
+def test_restart_time_is_accurate(server: Redis) -> None:
     current(server.url)
-    server.ask("SAVE")
+    server.execute("SAVE")
     before = time.time()
     server.restart()
     after = time.time()
@@ -159,7 +157,7 @@ def test_failover_is_not_dated_by_the_uptime_of_the_replica(server: Redis, other
     with opened(server.url) as store:
         last_write = put(store, "n/a").now
     await_replica(other, server)
-    other.ask("REPLICAOF", "NO", "ONE")
+    other.execute("REPLICAOF", "NO", "ONE")
     free_backlog(other)
     assert last_write is not None
     assert current(other.url)[1] >= last_write
@@ -173,7 +171,7 @@ def test_warnings_follow_the_settings(server: Redis) -> None:
 
     with opened(server.url) as store:
         assert not warns_of_eviction(store)
-        server.ask("CONFIG", "SET", "maxmemory", "64mb", "maxmemory-policy", "allkeys-lru")
+        server.execute("CONFIG", "SET", "maxmemory", "64mb", "maxmemory-policy", "allkeys-lru")
         assert warns_of_eviction(store)
-        server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
+        server.execute("CONFIG", "SET", "maxmemory-policy", "noeviction")
         assert not warns_of_eviction(store)

@@ -1,4 +1,4 @@
-"""The Redis provider follows Sentinel's failovers and a Cluster's redirections."""
+"""The Redis adapter follows Sentinel failovers and Cluster redirections."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ KEY = "tenure:default"
 
 
 def holds(server: Redis, key: str) -> bool:
-    return bool(server.ask("ZLEXCOUNT", KEY, f"[{key} ", f"({key}!"))
+    return bool(server.execute("ZLEXCOUNT", KEY, f"[{key} ", f"({key}!"))
 
 
 def promote(replica: Redis, primary: Redis) -> None:
-    """Take the first step of a failover, which no Sentinel has announced yet."""
-    replica.ask("REPLICAOF", "NO", "ONE")
+    """Promote the replica as a failover would, but without any Sentinel knowing about it yet."""
+    replica.execute("REPLICAOF", "NO", "ONE")
     eventually(lambda: info(primary, "replication")["connected_slaves"] == "0", PATIENCE_S, "the replica has left")
 
 
 def announce(sentinel: Redis, primary: Redis) -> None:
-    sentinel.ask("SENTINEL", "remove", "shop")
-    sentinel.ask("SENTINEL", "monitor", "shop", "127.0.0.1", primary.port, 1)
+    sentinel.execute("SENTINEL", "remove", "shop")
+    sentinel.execute("SENTINEL", "monitor", "shop", "127.0.0.1", primary.port, 1)
 
 
 @contextlib.contextmanager
@@ -70,7 +70,7 @@ def test_old_primary_is_not_used_between_the_promotion_and_its_announcement() ->
         assert (holds(primary, "n/during"), holds(replica, "n/during")) == (False, True)
 
 
-def test_sentinels_that_lag_or_are_down_are_passed_over() -> None:
+def test_lagging_and_dead_sentinels_are_skipped() -> None:
     with watched(3) as (primary, replica, lagging, dead, informed):
         with opened(sentinel_url(lagging, dead, informed)) as store:
             dead.stop()
@@ -100,7 +100,7 @@ def test_calls_and_listener_follow_a_failover_that_the_old_primary_cannot_see(mo
 
 
 def test_failover_back_to_a_primary_that_was_never_demoted_starts_an_epoch() -> None:
-    """Two failovers within ten seconds leave no trace on the first primary. Only Sentinel's own count shows them."""
+    """Two failovers within ten seconds leave no trace on the first primary, only in Sentinel's configuration epoch."""
     with watched() as (primary, _, lagging), opened(sentinel_url(lagging)) as earlier:
         old = put(earlier, "n/a").epoch
         settings = (f"sentinel monitor shop 127.0.0.1 {primary.port} 1", "sentinel config-epoch shop 2")
@@ -112,7 +112,7 @@ def test_failover_back_to_a_primary_that_was_never_demoted_starts_an_epoch() -> 
 
 def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest.MonkeyPatch) -> None:
     with Redis().running() as server, opened(server.url) as store, listening(store) as (listener, heard):
-        server.ask("CONFIG", "RESETSTAT")
+        server.execute("CONFIG", "RESETSTAT")
         monkeypatch.setattr("tenure.stores.providers.redis.LISTENER_PING_S", 0.0)
         eventually(lambda: "cmdstat_ping" in info(server, "commandstats"), PATIENCE_S, "the listener pings")
         monkeypatch.undo()
@@ -126,8 +126,8 @@ def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest
 @pytest.mark.long
 def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
     with cluster() as (target, source), opened(source.url) as store:
-        slot = source.ask("CLUSTER", "KEYSLOT", KEY)
-        source_id, target_id = source.ask("CLUSTER", "MYID"), target.ask("CLUSTER", "MYID")
+        slot = source.execute("CLUSTER", "KEYSLOT", KEY)
+        source_id, target_id = source.execute("CLUSTER", "MYID"), target.execute("CLUSTER", "MYID")
         stages: list[tuple[Any, ...]] = [
             (target, "CLUSTER", "SETSLOT", slot, "IMPORTING", source_id),
             (source, "CLUSTER", "SETSLOT", slot, "MIGRATING", target_id),
@@ -136,7 +136,7 @@ def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
             (source, "CLUSTER", "SETSLOT", slot, "NODE", target_id),
         ]
         for number, (node, *command) in enumerate(stages):
-            node.ask(*command)
+            node.execute(*command)
             put(store, f"n/{number}")
             with opened(target.url) as newcomer:
                 assert len(newcomer.scan("n/", None, TIMEOUT_S)[0]) == number + 1
@@ -144,11 +144,11 @@ def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
 
 
 def _replicate(replica: Redis, primary: Redis) -> None:
-    replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
+    replica.execute("CLUSTER", "REPLICATE", primary.execute("CLUSTER", "MYID"))
     eventually(
         lambda: (
             info(replica, "replication").get("master_link_status") == "up"
-            and "slave" in primary.ask("CLUSTER", "NODES")
+            and "slave" in primary.execute("CLUSTER", "NODES")
         ),
         PATIENCE_S,
         "the replica follows",
@@ -160,7 +160,7 @@ def test_cluster_failover_is_followed_and_starts_an_epoch() -> None:
     with cluster() as (replica, primary), opened(primary.url) as store:
         before = put(store, "n/a")
         _replicate(replica, primary)
-        replica.ask("CLUSTER", "FAILOVER")
+        replica.execute("CLUSTER", "FAILOVER")
         eventually(lambda: info(primary, "replication")["role"] == "slave", PATIENCE_S, "the nodes have swapped roles")
         after = store.read("n/a", TIMEOUT_S)
         assert (after.version, after.epoch != before.epoch) == (before.version, True)
@@ -173,5 +173,5 @@ def test_cluster_is_found_again_after_the_only_host_of_the_url_has_died() -> Non
         with tenure.connect(f"{primary.url}?grace=0", timeout=PATIENCE_S) as coordinator:
             coordinator.records.get("key")
             primary.stop()
-            replica.ask("CLUSTER", "FAILOVER", "TAKEOVER")
+            replica.execute("CLUSTER", "FAILOVER", "TAKEOVER")
             coordinator.records.put("key", b"")

@@ -32,7 +32,7 @@ def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
         assert job.run("first").state == "done"
 
 
-def test_backup_and_first_replica_fail_no_waiting_run(server: Redis) -> None:
+def test_backup_and_new_replica_do_not_fail_pending_runs(server: Redis) -> None:
     with tenure.connect(f"{server.url}?grace=0.5") as coordinator, Redis().running() as replica:
         eventually(coordinator.ready, PATIENCE_S, "the first grace period is over")
         job = tenure.job(coordinator, "mail")(lambda run: None)
@@ -44,11 +44,11 @@ def test_backup_and_first_replica_fail_no_waiting_run(server: Redis) -> None:
         assert [job.run(id).state for id in ("before-the-backup", "before-the-replica")] == ["done", "done"]
 
 
-def test_listing_takes_no_more_requests_beside_70000_other_records(server: Redis) -> None:
+def test_listing_cost_is_independent_of_other_records(server: Redis) -> None:
     with tenure.connect(f"{server.url}?grace=0") as coordinator:
         coordinator.records.put("open/1", b"")
         others = "for i = 1, 70000 do redis.call('ZADD', KEYS[1], 0, 'r/done/' .. i .. ' 0000000000000000{}') end"
-        server.ask("EVAL", others, 1, "tenure:default")
+        server.execute("EVAL", others, 1, "tenure:default")
         before = requests(server)
         assert len(list(coordinator.records.list("open/"))) == 1
         # A periodic check of the server's settings may happen at the same time.
@@ -61,12 +61,12 @@ def test_idle_process_holds_at_most_two_connections(server: Redis) -> None:
             lease = coordinator.acquire(f"name-{number % 4}", wait_time=PATIENCE_S)
             assert lease is not None
             with lease:
-                assert server.ask("CLIENT", "LIST").count("name=shop") <= 3
+                assert server.execute("CLIENT", "LIST").count("name=shop") <= 3
 
     url = f"{server.url}?grace=0&max_connections=3&client_name=shop"
     with tenure.connect(url, wait=False) as coordinator, ThreadPoolExecutor(8) as threads:
         list(threads.map(work, range(8)))
-        eventually(lambda: server.ask("CLIENT", "LIST").count("name=shop") <= 2, PATIENCE_S, "the rest are closed")
+        eventually(lambda: server.execute("CLIENT", "LIST").count("name=shop") <= 2, PATIENCE_S, "the rest are closed")
 
 
 @pytest.mark.long
@@ -88,9 +88,9 @@ def test_no_scheduled_time_runs_twice_during_a_planned_failover() -> None:
     with watched() as (primary, replica, sentinel), contextlib.ExitStack() as stack:
         start_worker()
         await_runs(3)
-        sentinel.ask("SENTINEL", "FAILOVER", "shop")
+        sentinel.execute("SENTINEL", "FAILOVER", "shop")
         eventually(
-            lambda: sentinel.ask("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(replica.port),
+            lambda: sentinel.execute("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(replica.port),
             PATIENCE_S,
             "the Sentinel names the new primary",
         )

@@ -1,4 +1,4 @@
-"""The rules in a simulation: no seed shows a violation, and each rule that is broken on purpose is found."""
+"""Runs the store simulation, and checks that it finds no violations normally but detects each injected bug."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.stores.rules.names import Names
 from tenure.stores.rules.requests import Rule
 from tests.stores.support_simulation import FAULTS, World
 
-_deadline, _note, _drop = LeaseRules.deadline, Documents._note, Names.drop
+_deadline, _observe, _drop = LeaseRules.deadline, Documents._observe, Names.drop
 
 
 @pytest.fixture(autouse=True)
@@ -35,8 +35,8 @@ def test_no_violation(fault: str, seeds: int) -> None:
     grants = 0
     for seed in range(seeds):
         world = World(seed, fault)
-        assert (world.run(), world.stuck) == ([], []), f"seed {seed}"
-        grants += len(world.told)
+        assert (world.run(), world.liveness_violations) == ([], []), f"seed {seed}"
+        grants += len(world.delivered_at)
     assert grants > 3 * seeds
 
 
@@ -72,54 +72,54 @@ def _drop_and_abort_transactions(own: Names, body: Any, entry: Any, *_: Any) -> 
     )
 
 
-# Each is the world that shows it, and what to replace.
-Break = tuple[str, object, str, Any]
-BREAKS_OF_SAFETY: dict[str, Break] = {
-    "the store's clock alone": (
+# An injected bug: the fault scenario that reveals it, the object and attribute to patch, and the replacement.
+Bug = tuple[str, object, str, Any]
+SAFETY_BUGS: dict[str, Bug] = {
+    "expiry by the store's clock alone": (
         "store's clock",
         Documents,
         "by_clocks",
         lambda _, by_store, by_wall: by_store + SLACK_S,
     ),
-    "the client's clock alone": (
+    "expiry by the client's clock alone": (
         "client's clock",
         Documents,
         "by_clocks",
         lambda _, by_store, by_wall: by_wall + SLACK_S,
     ),
-    "no grace period": ("store forgets", Grace, "left", _no_grace),
-    "no limit on trust": ("store forgets", Grace, "trust_s", lambda _, epoch: 1e6),
-    "a plain counter": ("store forgets", Documents, "number_after", lambda _, last: last + 1),
-    "no settling": ("store's clock", Names, "invalidate", _never),
-    "counting from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
-    "a late reading of the clock taken for new": (
+    "no grace period": ("lost writes", Grace, "left", _no_grace),
+    "deadline not limited by grace": ("lost writes", Grace, "trust_s", lambda _, epoch: 1e6),
+    "tokens from a plain counter": ("lost writes", Documents, "number_after", lambda _, last: last + 1),
+    "pending writes not invalidated": ("store's clock", Names, "invalidate", _never),
+    "lease measured from the reply": ("store's clock", LeaseRules, "deadline", _from_the_reply),
+    "stale clock reading treated as fresh": (
         "sweep",
         Documents,
-        "_note",
-        lambda own, seen, sent: _note(own, seen, own.clock()),
+        "_observe",
+        lambda own, seen, sent: _observe(own, seen, own.clock()),
     ),
-    "older rivals stay": ("store forgets", LeaseRules, "_prevail", lambda *_: None),
+    "older conflicting holders kept": ("lost writes", LeaseRules, "_drop_older_rivals", lambda *_: None),
     "a grant ignores fenced transactions": ("store's clock", Names, "drop", _drop_and_forget_transactions),
     "a live holder's transaction is aborted": ("store's clock", Names, "drop", _drop_and_abort_transactions),
 }
-BREAKS_OF_LIVENESS: dict[str, Break] = {
-    "nobody gives way to a distant caller": ("busy holder", Documents, "give_way", _never),
+LIVENESS_BUGS: dict[str, Bug] = {
+    "priority requests ignored": ("busy holder", Documents, "pause_for_priority", _never),
     "a frozen transaction is never aborted": ("store's clock", GrantRules, "_end_transactions", _wait_for_transactions),
     "a dead waiter keeps its turn": ("store's clock", waiters, "TURN_S", 1e6),
 }
-# These take hundreds of seeds.
-RARE = ("a late reading of the clock taken for new",)
-# The seed that last revealed a fault. Starting there only saves time, because the other seeds follow if it no longer does.
+# These bugs need hundreds of seeds to show up.
+RARE = ("stale clock reading treated as fresh",)
+# The seed that last revealed each bug. Starting there only saves time, because the other seeds are tried as well.
 FOUND_AT = {
-    "no settling": 30,
-    "counting from the reply": 33,
-    "older rivals stay": 12,
+    "pending writes not invalidated": 30,
+    "lease measured from the reply": 33,
+    "older conflicting holders kept": 12,
     "a live holder's transaction is aborted": 81,
     "a dead waiter keeps its turn": 6,
 }
 
 
-def _cases(breaks: dict[str, Break]) -> list[Any]:
+def _cases(breaks: dict[str, Bug]) -> list[Any]:
     return [
         pytest.param(each, FOUND_AT.get(name, 0), id=name, marks=[pytest.mark.long] * (name in RARE))
         for name, each in breaks.items()
@@ -131,22 +131,22 @@ def _worlds(fault: str, seeds: int, first: int) -> Iterator[World]:
     return (World((first + offset) % seeds, fault) for offset in range(seeds))
 
 
-@pytest.mark.parametrize(("broken", "first"), _cases(BREAKS_OF_SAFETY))
-def test_break_of_safety_is_found(broken: Break, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("broken", "first"), _cases(SAFETY_BUGS))
+def test_injected_safety_bug_is_detected(broken: Bug, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, attribute, instead = broken
     monkeypatch.setattr(owner, attribute, instead)
     assert any(world.run() for world in _worlds(fault, 1700, first))
 
 
-@pytest.mark.parametrize(("broken", "first"), _cases(BREAKS_OF_LIVENESS))
-def test_break_of_liveness_is_found(broken: Break, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("broken", "first"), _cases(LIVENESS_BUGS))
+def test_injected_liveness_bug_is_detected(broken: Bug, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     fault, owner, attribute, instead = broken
     monkeypatch.setattr(owner, attribute, instead)
-    assert any(world.run() == [] and world.stuck for world in _worlds(fault, 100, first))
+    assert any(world.run() == [] and world.liveness_violations for world in _worlds(fault, 100, first))
 
 
-def test_name_that_a_killed_writer_blocks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any number of writes may be in flight, and the successor settles them one by one without saving its progress."""
+def test_lease_blocked_by_killed_writer_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The injected bug allows unlimited writes in flight, and invalidates them one by one without saving progress."""
     settle = Names.settle
 
     def settle_all_or_nothing(own: Names, name: str, body: Any) -> Rule[None]:
@@ -157,4 +157,4 @@ def test_name_that_a_killed_writer_blocks_is_found(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(records, "WRITES_MAX", 10**6)
     monkeypatch.setattr(Names, "settle", settle_all_or_nothing)
     worlds = _worlds("killed writer", 100, first=7)
-    assert any(world.run() == [] and "'one' was not granted again" in world.stuck for world in worlds)
+    assert any(world.run() == [] and "'one' was not granted again" in world.liveness_violations for world in worlds)

@@ -30,14 +30,14 @@ WRAPPERS: dict[str, Callable[[str], object]] = {
 
 @pytest.fixture(autouse=True)
 def _keep_logging(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command would replace the handlers of the test process."""
+    """Prevent CLI commands from replacing the log handlers of the test process."""
     monkeypatch.setattr("tenure.cli.main.configure_logging", lambda *_: None)
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Redis]:
     with Redis().running() as started:
-        started.ask("ACL", "SETUSER", "app", "on", f">{PASSWORD}", ">a@b c%zz[", "~*", "&*", "+@all")
+        started.execute("ACL", "SETUSER", "app", "on", f">{PASSWORD}", ">a@b c%zz[", "~*", "&*", "+@all")
         yield started
 
 
@@ -69,7 +69,7 @@ def test_postgres_dsn_keeps_its_hosts_and_password() -> None:
     assert lookup.unwrap(library("pydantic", "pydantic").PostgresDsn(url)) == url
 
 
-def test_password_that_is_not_encoded_works_if_its_end_is_clear(server: Redis) -> None:
+def test_unencoded_password_works_if_unambiguous(server: Redis) -> None:
     tenure.connect(f"redis://app:a@b c%zz[@127.0.0.1:{server.port}?grace=0").close()
 
 
@@ -142,7 +142,7 @@ def test_command_line_does_not_show_a_misplaced_password(line: str, capfd: pytes
 
 
 @pytest.mark.parametrize("store", ["mysql://host", "mysql://host:3306/shop"])
-def test_error_of_a_store_is_not_taken_for_a_password(store: str) -> None:
+def test_store_error_is_not_masked_as_password(store: str) -> None:
     message = f"{store}: CREATE command denied to user 'app'@'localhost'; the key is missing, so set a=b"
     assert lookup.mask_urls(message) == message
 

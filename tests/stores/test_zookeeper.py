@@ -14,8 +14,8 @@ import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
-from tests.stores.support_kills import survives_the_loss_of_its_leader
-from tests.stores.support_providers import PASSWORD, ServerContract, certificates, refusal, take_and_release
+from tests.stores.support_kills import check_leader_failover
+from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, take_and_release
 from tests.stores.support_servers import Server, running_together
 from tests.support_cluster import free_ports
 from tests.support_required import needs
@@ -34,7 +34,8 @@ class Zookeeper(Server):
         self.authority, (self.tls_port,) = certificates(self.home), free_ports(1)
         self.url = f"zookeeper://shop:{PASSWORD}@127.0.0.1:{self.port}/apps/tenure"
         settings = f"""dataDir=data clientPortAddress=127.0.0.1 clientPort={self.port} admin.enableServer=false
-            secureClientPortAddress=127.0.0.1 secureClientPort={self.tls_port} ssl.keyStore.location=server.pem ssl.clientAuth=none
+            secureClientPortAddress=127.0.0.1 secureClientPort={self.tls_port}
+            ssl.keyStore.location=server.pem ssl.clientAuth=none
             serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory"""
         Path(self.home, "zoo.cfg").write_text("\n".join(settings.split()))
         jars = ":".join(JARS + [str(jar) for jar in Path(JARS[0]).parent.glob("netty-*.jar")])
@@ -47,7 +48,7 @@ class Zookeeper(Server):
             "./zoo.cfg",
         ]
 
-    def ask(self, *words: Any) -> Any:
+    def execute(self, *words: Any) -> Any:
         with socket.create_connection(("127.0.0.1", self.port), 1) as connection:
             connection.sendall(b"srvr")
             with connection.makefile() as reply:
@@ -80,12 +81,12 @@ def test_tls_works_and_only_the_creator_may_use_the_nodes(server: Zookeeper, cap
     url = server.url.replace("zookeeper:", "zookeeper+tls:").replace(f":{server.port}/", f":{server.tls_port}/")
     with tenure.connect(f"{url}?ca={server.authority}") as coordinator:
         take_and_release(coordinator)
-    # In a process of its own, because kazoo does not close a socket whose handshake failed.
+    # Use a subprocess, because kazoo leaks the socket when a TLS handshake fails.
     untrusted = subprocess.run(
         [sys.executable, "-c", f"import tenure; tenure.connect({url!r}, timeout=1)"], capture_output=True, check=False
     )
     assert b"Unavailable" in untrusted.stderr
-    assert "may not use /apps/tenure/default" in refusal(
+    assert "not allowed to access /apps/tenure/default" in connection_error(
         server.url.replace(PASSWORD, PASSWORD * 2), AuthenticationError
     )
     assert PASSWORD not in caplog.text
@@ -100,6 +101,6 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
     for number, member in enumerate(members, 1):
         member.join(number, peers)
     with running_together(members):
-        survives_the_loss_of_its_leader(
-            members, lambda member: "Mode: leader" in member.ask(), "zookeeper://{}".format, tmp_path
+        check_leader_failover(
+            members, lambda member: "Mode: leader" in member.execute(), "zookeeper://{}".format, tmp_path
         )

@@ -1,6 +1,7 @@
-"""Leases on a store that you already run. To use one, give its URL to ``tenure.connect``.
+"""Leases and records on an existing database, such as PostgreSQL or Redis.
 
-To add a store, write a ``Store``, name it in the entry point group ``tenure.stores``, and test it with ``tenure.testing.StoreContract``.
+To use a store, pass its URL to ``tenure.connect``. To support another database, subclass ``Store``, register the class
+in the entry point group ``tenure.stores``, and test it with ``tenure.testing.StoreContract``.
 """
 
 from tenure.stores.connections import Connections

@@ -1,4 +1,4 @@
-"""The backend on a store: each operation is a rule, run as a task."""
+"""The ``Backend`` implementation for stores. Each operation runs a generator from ``rules`` as a ``Task``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import read_record
-from tenure.stores.rules.requests import AskOutbox, Rule
+from tenure.stores.rules.requests import OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
@@ -59,12 +59,14 @@ def _sweep(holding: Holding) -> None:
 
 
 class StoreBackend(Backend):
-    """One process's way to the leases on a store. It connects on first use.
+    """Provides leases and records on a store for one process. It connects on first use.
 
     Args:
-        known: what the store promised at an earlier contact. Without that, ``promises`` are cautious until the store has answered.
-        witness: whether to watch the other processes of this machine, and to be watched by them.
-        loop: a loop that runs elsewhere, as in a simulation. None: the backend starts an I/O thread of its own.
+        known: the store's guarantees from an earlier connection. Without them, ``promises`` makes conservative
+            assumptions until the store has responded.
+        witness: whether this process and the others on the same machine release each other's leases when one of them
+            dies.
+        loop: an existing loop to run on, as in the simulation. By default the backend starts its own I/O thread.
     """
 
     loop: StoreLoop
@@ -170,7 +172,7 @@ class StoreBackend(Backend):
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
         return self.task("list", lambda _: self._views.records(prefix.decode(), cursor), timeout_s)
 
-    # For the job engine.
+    # Support for jobs.
 
     def server_wall(self) -> float | None:
         return self.documents.likely_store_time()
@@ -185,14 +187,14 @@ class StoreBackend(Backend):
         loop, subscription = self.loop, object()
         loop.subscribers[subscription] = on_message
         if loop.promises is None:
-            # The listener starts after the store's first answer, which says whether it can notify.
+            # The listener only starts once the store's first response has shown that it supports notifications.
             self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
         loop.listen()
         return lambda: loop.subscribers.pop(subscription, None)
 
     def ask_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
         def rule(task: Task[T]) -> Rule[T]:
-            answer: T = yield AskOutbox(call)
+            answer: T = yield OutboxCall(call)
             return answer
 
         return self.task("outbox", rule, timeout_s)
@@ -220,10 +222,10 @@ class StoreBackend(Backend):
         )
 
     def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
-        def look(known: dict[str, int], pause_s: float) -> Task[Any]:
+        def poll(known: dict[str, int], pause_s: float) -> Task[Any]:
             return self._watching(functools.partial(self._views.changes, prefix.decode(), known, pause_s))
 
-        return StoreRecordFeed(look, self._watch_every_s)
+        return StoreRecordFeed(poll, self._watch_every_s)
 
     # Candidates.
 

@@ -1,4 +1,4 @@
-"""Opens a coordinator on a store, and prepares or examines a store for an operator."""
+"""Opens a coordinator on a store, and implements the store operations behind ``tenure init`` and ``tenure doctor``."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ from tenure.stores.tasks import Task
 
 
 class Findings(NamedTuple):
-    """What one contact showed.
+    """The result of examining a store.
 
     Attributes:
-        clock_ahead_s: by how much the store's clock is ahead of this machine's.
-        root: describes the last event in which the store may have lost writes.
+        grants_in_s: the seconds left in the current grace period, or 0.
+        clock_ahead_s: how many seconds the store's clock is ahead of this machine's clock.
+        root: the root document, which describes the last event in which the store may have lost writes.
     """
 
     promises: Promises
@@ -35,8 +36,8 @@ class Findings(NamedTuple):
 
 
 @contextlib.contextmanager
-def _contact(target: Target, timeout_s: float) -> Iterator[StoreBackend]:
-    """A backend for a moment. No thread is left afterwards, so the program may fork next."""
+def _temporary_backend(target: Target, timeout_s: float) -> Iterator[StoreBackend]:
+    """Open a backend for the duration of a block. No threads are left running, so it is safe to fork afterwards."""
     backend = StoreBackend(target, timeout_s)
     try:
         yield backend
@@ -46,8 +47,8 @@ def _contact(target: Target, timeout_s: float) -> Iterator[StoreBackend]:
 
 
 def examine(target: Target, timeout_s: float) -> Findings:
-    """Connect, create what is missing, and disconnect."""
-    with _contact(target, timeout_s) as backend:
+    """Connect to the store, create any missing tables, and report its state."""
+    with _temporary_backend(target, timeout_s) as backend:
 
         def rule(task: Task[Findings]) -> Rule[Findings]:
             grants_in_s = yield from backend.grace.left()
@@ -62,8 +63,11 @@ def examine(target: Target, timeout_s: float) -> Findings:
 
 
 def prepare(target: Target, timeout_s: float) -> Findings:
-    """``tenure init``: create what is missing. If no lease is held, set ``grace``, and skip the first grace period."""
-    with _contact(target, timeout_s) as backend:
+    """Create any missing tables, for ``tenure init``.
+
+    If no lease is held, this also records the ``grace`` setting and skips the initial grace period of a new store.
+    """
+    with _temporary_backend(target, timeout_s) as backend:
         leases, _ = backend.run(backend.leases(b"", None, timeout_s))
         if not leases:
             backend.run(backend.task("init", lambda _: backend.grace.skip(), timeout_s))
@@ -71,19 +75,24 @@ def prepare(target: Target, timeout_s: float) -> Findings:
 
 
 def remove(target: Target, timeout_s: float) -> None:
-    """Delete a namespace that nobody uses any more."""
+    """Delete a namespace that is no longer in use."""
     with contextlib.closing(target.store()) as store:
         try:
             store.open(timeout_s)
             store.clear(timeout_s)
         except Exception as error:
             raise Indeterminate(
-                f"the namespace {target.namespace} may be left: {target.redact(str(error))}", "delete it by hand"
+                f"could not delete the namespace {target.namespace}: {target.redact(str(error))}",
+                "delete it from the store manually",
             ) from None
 
 
-def _marked(target: Target) -> bool:
-    """Mark this process if others can be its witnesses. Every process that it starts from now on inherits the mark."""
+def _set_up_marker(target: Target) -> bool:
+    """Set up the marker by which other local processes detect this process's death, and return whether that is
+    possible.
+
+    Child processes that are started afterwards inherit the marker.
+    """
     if not (target.provider.between_processes and can_meet()):
         return False
     own_mark()
@@ -91,15 +100,15 @@ def _marked(target: Target) -> bool:
 
 
 def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:
-    backend = StoreBackend(target, timeout_s, known, witness=_marked(target))
+    backend = StoreBackend(target, timeout_s, known, witness=_set_up_marker(target))
     backend.end_when_forgotten()
     return backend
 
 
 def connect(target: Target, timeout_s: float, wait: bool) -> Coordinator:
-    """See ``tenure.connect``."""
+    """Implement ``tenure.connect`` for a store URL."""
     check_threads()
     target.store().close()
     known = examine(target, timeout_s).promises if wait else None
-    _marked(target)
+    _set_up_marker(target)
     return Coordinator(None, functools.partial(_open, target, timeout_s, known))

@@ -1,4 +1,4 @@
-"""A pool of connections, for providers whose client library has none that fits."""
+"""A connection pool for adapters whose client library does not provide a suitable one."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Final, Generic, TypeVar
 
 from tenure.core.errors import CoordinationError, Unavailable
 
-# How PostgreSQL, PgBouncer, Redis and MySQL refuse one more client. They keep serving the others, so that is not an outage.
-_TURNED_AWAY: Final = re.compile(
+# The errors with which PostgreSQL, PgBouncer, Redis and MySQL turn down a new connection. They do not count as an
+# outage, because the server still serves its existing clients.
+_CONNECTION_REFUSED: Final = re.compile(
     "too many (connections|clients)|remaining connection slots|not permitted to log in|no more connections allowed"
     "|max number of clients|max_user_connections",
     re.IGNORECASE,
@@ -20,17 +21,17 @@ _TURNED_AWAY: Final = re.compile(
 C = TypeVar("C")
 
 
-def share(timeout: float, hosts: int) -> float:
-    """The seconds for one of several hosts. A host that hangs must leave time for the others."""
+def timeout_per_host(timeout: float, hosts: int) -> float:
+    """Return the timeout for each of several hosts, so that one unresponsive host leaves time to try the others."""
     return max(timeout / hosts, min(timeout, 1.0))
 
 
 class Connections(Generic[C]):
-    """Lends each connection to one thread at a time. It opens one only if none is idle.
+    """A thread-safe connection pool that opens a new connection only when none is idle.
 
     Args:
-        connect: opens a connection within the given seconds.
-        disconnect: closes one.
+        connect: a function that opens a connection, given a timeout in seconds.
+        disconnect: a function that closes a connection.
     """
 
     def __init__(self, connect: Callable[[float], C], disconnect: Callable[[C], object]) -> None:
@@ -42,10 +43,12 @@ class Connections(Generic[C]):
 
     @contextlib.contextmanager
     def lend(self, timeout: float) -> Iterator[C]:
-        """Lend a connection. An error in the block closes it, and the idle ones too: the server may have restarted.
+        """Check out a connection for the duration of a ``with`` block.
+
+        If the block raises, this connection and all idle ones are closed, because the server may have restarted.
 
         Raises:
-            Unavailable: no connection could be opened, so nothing was sent.
+            Unavailable: a connection could not be opened, so nothing was sent.
         """
         connection = self._take(timeout)
         try:
@@ -63,7 +66,7 @@ class Connections(Generic[C]):
         self._drop(keep=1)
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when they come back."""
+        """Close the idle connections now, and the others when they are returned to the pool."""
         self.closed = True
         self._drop()
 
@@ -77,7 +80,7 @@ class Connections(Generic[C]):
             raise
         except Exception as error:
             failure = Unavailable(str(error) or type(error).__name__)
-            failure.answered = _TURNED_AWAY.search(failure.detail) is not None
+            failure.answered = _CONNECTION_REFUSED.search(failure.detail) is not None
             raise failure from None
 
     def _drop(self, *lent: C, keep: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Strategic election on a store: keep candidates registered, and claim a name as the one that the strategy chose."""
+"""Strategic elections on a store: keeps candidates registered, and acquires the lease for the chosen candidate."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from tenure.core.candidates import Candidacy, Candidates, Strategy, place_in
 from tenure.core.lease_state import RENEW_AT
 from tenure.core.runtime.call_loop import LoopListener
 from tenure.core.runtime.env import Timer
-from tenure.stores.holding import LOOK_S, POLL_MAX_S, Holding
+from tenure.stores.holding import NOTIFIED_POLL_S, POLL_MAX_S, Holding
 from tenure.stores.rules import candidates
 from tenure.stores.rules.candidates import Description
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.tasks import Task
 
-# How often a candidate looks while the name is free and others may claim it first.
-FREE_LOOK_S: Final = 0.1
-# Candidates that change at every look must not keep the caller busy.
+# How often a candidate polls while the lease is free but higher-ranked candidates may still claim it.
+FREE_POLL_S: Final = 0.1
+# The limit on immediate retries, so that a constantly changing candidate list cannot cause a busy loop.
 OVERTAKEN_MAX: Final = 3
 
 
@@ -34,7 +34,7 @@ class _Registration:
 
 
 class StoreRegistrations(LoopListener):
-    """The candidates that this process keeps registered, by name and node id."""
+    """Renews this process's candidate registrations, which are keyed by lease name and node id."""
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding
@@ -70,7 +70,7 @@ class StoreRegistrations(LoopListener):
         self._holding.spawn(f"renew a candidate for {key[0]!r}", lambda _: self.renewal(key)).ended = ended
 
     def _drop_soon(self, key: tuple[str, str]) -> None:
-        # A forked child has only a copy of its parent's candidacy.
+        # The registration belongs to the parent process, so a forked child must not remove it.
         if not self._loop.forked:
             self._loop.post(self._drop, key)
 
@@ -95,7 +95,7 @@ class StoreRegistrations(LoopListener):
 
 
 class StoreElection:
-    """One caller's way to a name as a candidate. ``steps`` runs in the caller's thread or task, and so does the strategy."""
+    """One candidate's attempt to win a lease. ``steps`` and the strategy run in the calling thread or task."""
 
     def __init__(
         self,
@@ -121,8 +121,8 @@ class StoreElection:
         kept, overtaken, refused = self._key in self._registrations.kept, 0, None
         pause_s = 0.0
         while True:
-            look: tuple[Candidates, float] = yield self._look(pause_s)
-            view, held_s = look
+            polled: tuple[Candidates, float] = yield self._poll(pause_s)
+            view, held_s = polled
             place = (
                 None
                 if held_s or all(info.node_id != self._node for info in view)
@@ -136,20 +136,22 @@ class StoreElection:
                 if leases is not None:
                     return leases
                 if refused != (refused := (view.revision, len(view))) and (overtaken := overtaken + 1) <= OVERTAKEN_MAX:
-                    # The candidates may have changed since the look.
+                    # The candidates may have changed since the last poll, so poll again immediately.
                     pause_s = 0.0
                     continue
             left_s = self._until - self._loop.clock()
             if left_s <= 0 or (kept and self._key not in self._registrations.kept and not self._loop.closing):
                 return None
-            pause_s = min(left_s, min(held_s, LOOK_S if self._loop.listening else POLL_MAX_S) or FREE_LOOK_S)
+            pause_s = min(left_s, min(held_s, NOTIFIED_POLL_S if self._loop.listening else POLL_MAX_S) or FREE_POLL_S)
 
     def give_up(self) -> None:
         if self._claim is not None:
             self._claim.give_up()
 
-    def _look(self, pause_s: float) -> Task[tuple[Candidates, float]]:
-        """After a pause, get the candidates, and the seconds until the next poll if the name is held."""
+    def _poll(self, pause_s: float) -> Task[tuple[Candidates, float]]:
+        """Sleep for ``pause_s``, then return the candidates and the seconds until the next poll (0 if the lease is
+        free).
+        """
         rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
 
         def rule(task: Task[tuple[Candidates, float]]) -> Rule[tuple[Candidates, float]]:
@@ -157,11 +159,12 @@ class StoreElection:
                 task.listen(key, rules.documents.new_id())
                 self._loop.listen()
                 yield Sleep(max(0.0, after - self._loop.clock()))
-            # Dropping a holder changes the counters, so the strategy must see what is written.
-            body = yield from rules.names.tidied(self._name)
+            # Removing an expired holder updates the candidates' statistics, so write that change before the strategy
+            # reads them.
+            body = yield from rules.names.pruned(self._name)
             if self._key in self._registrations.kept and candidates.find(body, self._node) is None:
                 yield from self._registrations.renewal(self._key)
-                body = yield from rules.names.tidied(self._name)
+                body = yield from rules.names.pruned(self._name)
             held_s = max(TIMEOUT_MIN_S, self._holding.grants.next_poll_s(body)) if body.holders else 0.0
             return candidates.view(rules, self._name, body), held_s
 

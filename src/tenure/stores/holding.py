@@ -1,4 +1,4 @@
-"""A lease's life on a store: waiting for it, renewing it, and releasing it."""
+"""The lifecycle of a lease on a store: acquiring, renewing and releasing it."""
 
 from __future__ import annotations
 
@@ -28,65 +28,67 @@ from tenure.stores.tasks import Task
 logger = logging.getLogger(__name__)
 
 POLL_MIN_S: Final = 0.02
-# Half of the time that the first waiter has to answer.
+# Half of the time that the first waiter is given to take a free slot (``waiters.TURN_S``).
 POLL_MAX_S: Final = 1.0
-# A waiter that the store notifies still polls this often, because notifications get lost and the waiter before it may be dead.
-LOOK_S: Final = 2.0
-# Nothing announces the end of a fenced transaction.
+# Waiters poll at this interval even if the store sends notifications, because a notification can be lost and the waiter
+# ahead in the queue may have died.
+NOTIFIED_POLL_S: Final = 2.0
+# There is no notification when a fenced transaction ends, so waiters poll for that at this interval.
 FENCED_POLL_S: Final = 0.2
-# A process that holds a lease for longer listens for revocations.
+# A process starts listening for revocations once it has held a lease for this long.
 LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
-# A renewal waits behind another call for at most this part of its lease time.
-RENEWAL_PATIENCE: Final = 0.1
-# A grant that took longer than this part of the time between two renewals is renewed immediately.
+# The longest that a renewal may queue behind another call, as a fraction of the lease time.
+RENEWAL_MAX_WAIT: Final = 0.1
+# If acquiring a lease took longer than this fraction of the renewal interval, the lease is renewed immediately.
 LATE_GRANT: Final = 0.25
-# While ``acquire_all`` waits, it holds its earlier names for at most this long at a time, because its process may be killed.
+# The maximum lease time for the names that ``acquire_all`` holds while it waits for the next one. It is short so that a
+# process killed during the wait does not block those names for long.
 PROVISIONAL_MS: Final = 10_000
-# A name is crowded if renewals keep its document busy for more than this part of the time.
+# ``store.crowded`` is logged if renewals keep a name's document busy for more than this fraction of the time.
 CROWDED: Final = 0.3
 _OBSTACLES: Final = {
-    "queue": "its first waiter has not answered yet",
-    "fenced": "a transaction that its last holder fenced is still open",
+    "queue": "the first waiter in the queue has not claimed it yet",
+    "fenced": "the previous holder still has a fenced transaction open",
 }
 
 
 class DefaultTimeout(float):
-    """The timeout of a call that named none. Such a call sits out a grace period."""
+    """Marks a timeout as the default instead of an explicit argument. Such a timeout is extended by a grace period."""
 
 
 class StoreLease(LeaseState):
-    """A lease, and what the rules know of it."""
+    """The state of a lease that was granted by a store."""
 
     hold: Hold
     min_s: float
     renewing = False
-    # It is counted in ``Holding.unreleased``.
+    # Whether the lease is included in ``Holding.unreleased``.
     counted = True
 
 
 def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
     if not isinstance(lease, StoreLease) or lease.owner is not held:
-        raise UsageError("this lease comes from another coordinator", "use the coordinator that granted it")
+        raise UsageError("this lease belongs to a different coordinator", "use the coordinator that granted it")
     return lease.hold
 
 
 def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
-    task.urgent, task.patience_s = True, min(task.patience_s, lease.granted_ms / 1000 * RENEWAL_PATIENCE)
+    task.urgent, task.patience_s = True, min(task.patience_s, lease.granted_ms / 1000 * RENEWAL_MAX_WAIT)
 
 
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
-    """The options with which ``acquire_all`` holds a name while it waits for another."""
+    """Return the options with which ``acquire_all`` holds a name while it waits for another one."""
     return spec._replace(lease_ms=min(spec.lease_ms, PROVISIONAL_MS), min_ms=0, auto_extend=True, free_early=True)
 
 
 class Holding:
-    """The leases of one process.
+    """Acquires, renews and releases the leases of one process.
 
     Attributes:
-        client: the id by which a witness knows this process, or empty if it takes no part.
-        on_first_use: called before the first acquisition.
-        unreleased: how many acquisitions may have left a holder or a waiter in the store.
+        client: the id by which other local processes identify this one if it dies, or empty if that is disabled.
+        on_first_use: a callback that runs before the first acquisition.
+        unreleased: the number of acquisitions that may still have a holder or waiter entry in the store.
     """
 
     def __init__(self, loop: StoreLoop, held: HeldLeases, rules: LeaseRules, timeout_s: float) -> None:
@@ -99,12 +101,15 @@ class Holding:
         self.on_first_use: Callable[[], object] | None = None
         self.unreleased = 0
         self._warned_of: str | None = None
-        self._looking = False
+        self._listen_scheduled = False
         self._crowded: set[str] = set()
         loop.changed = self._changed
 
     def spawn(self, about: str, rule: Callable[[Task[Any]], Rule[Any]], until: float = 0.0) -> Task[Any]:
-        """Run a rule that nobody waits for. It begins in the loop's next turn, and is tried until ``until`` or for one timeout."""
+        """Run a rule without waiting for its result.
+
+        It starts on the next loop iteration, and is retried until ``until`` or the default timeout, whichever is later.
+        """
         task = Task(self.loop, about, rule, self.timeout_s)
         task.until = max(task.until, until)
         self.loop.tasks[task] = None
@@ -116,9 +121,9 @@ class Holding:
     def acquire(
         self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
     ) -> Task[Grants]:
-        """Get all names of ``spec``, or none."""
+        """Acquire either all of the names in ``spec`` or none of them."""
         wait_until = self.loop.clock() + spec.wait_ms / 1000
-        # Both lists outlive the rule, which is restarted after a lost answer.
+        # These lists live outside the rule because the rule is restarted when a response is lost.
         requests: list[Acquisition] = []
         holds: list[Hold] = []
 
@@ -135,22 +140,23 @@ class Holding:
         about = "acquire " + ", ".join(repr(name.decode()) for name in spec.names)
         task = Task(self.loop, about, rule, timeout_s, waits=True)
         task.until += spec.wait_ms / 1000
-        task.ended, task.undo = functools.partial(self._acquired, requests), self._give_back
+        task.ended, task.undo = functools.partial(self._acquired, requests), self._release_undelivered
         return task
 
     def _acquire(
         self, requests: list[Acquisition], holds: list[Hold], wait_until: float, task: Task[Grants]
     ) -> Rule[Grants]:
-        """Take the names in sorted order, and keep them in ``holds`` while waiting for the next.
+        """Acquire the names in sorted order, keeping them in ``holds`` while waiting for the next one.
 
-        A caller never holds a name that sorts after the one it waits for, so callers cannot deadlock. If it loses a name, it therefore
-        gives up the later ones before it starts again.
+        Deadlock is impossible because a client never holds a name that sorts after the one it is waiting for. To keep
+        that true, a client that loses a name releases the later ones before it starts over.
 
-        Each name is granted with the requested options, so free names cost one write each. Any delay makes the names in ``holds``
-        provisional. The requested options are then written again at the end, which also shows that no name was revoked meanwhile.
+        Each name is first acquired with the requested options, so a free name costs a single write. If the client has
+        to wait, the names in ``holds`` are switched to short provisional leases. The requested options are restored at
+        the end, which also verifies that no lease was revoked in the meantime.
         """
         ordered, spec = sorted(requests, key=lambda request: request.name), requests[0].spec
-        # If there are holds already, the rule was restarted after an error.
+        # If ``holds`` is not empty at this point, the rule was restarted after an error.
         yield from self._keep(holds, spec)
         while True:
             yield from self._withdraw_all(ordered[len(holds) + 1 :])
@@ -181,9 +187,9 @@ class Holding:
                 yield from self.grants.withdraw(request)
 
     def _keep(self, holds: list[Hold], spec: AcquireSpec) -> Rule[float]:
-        """Make the names that ``acquire_all`` has so far provisional, and renew those that are due.
+        """Switch the names that ``acquire_all`` holds to provisional leases, and renew those that are due.
 
-        Returns when the next renewal is due. If a name is lost, its deadline becomes 0.
+        Return the time of the next renewal. The deadline of a lost lease is set to 0.
         """
         due, spec = float("inf"), _provisional(spec)
         for hold in holds:
@@ -198,10 +204,10 @@ class Holding:
         return counted_from(hold.deadline, self._granted_ms(spec, hold)) + self.rules.renew_every_s(spec, hold.epoch)
 
     def _finalize(self, holds: list[Hold], spec: AcquireSpec) -> Rule[None]:
-        """Give the provisional names their requested options. If a name is lost, its deadline becomes 0."""
+        """Restore the requested options on the provisional leases. The deadline of a lost lease is set to 0."""
         for hold in holds:
             if hold.provisional and not self._any_lost(holds):
-                # Before the write, so that ``_keep`` undoes it if no answer comes.
+                # Clear the flag before writing, so that ``_keep`` reverts the write if its response is lost.
                 hold.provisional = False
                 if (yield from self.rules.change_options(hold, spec, self.client)):
                     hold.deadline = 0.0
@@ -209,7 +215,7 @@ class Holding:
     def _wait(
         self, task: Task[Grants], request: Acquisition, holds: list[Hold], wait_until: float
     ) -> Rule[Hold | None]:
-        """Wait for one name, and renew ``holds`` meanwhile. Returns None if the time is over, or if one of those is lost."""
+        """Wait for one name while renewing ``holds``. Return None if the wait times out or one of ``holds`` is lost."""
         loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
         task.listen(NAMES + request.name, request.id)
         while True:
@@ -225,37 +231,41 @@ class Holding:
             if got.why == "again":
                 continue
             if got.why == "grace":
-                yield from self.sit_out(task, about, got.seconds)
+                yield from self.wait_for_grace(task, about, got.seconds)
                 continue
             if got.why == "fenced":
                 poll_s = min(poll_s, FENCED_POLL_S)
             if waits:
                 loop.listen()
                 notified = loop.listening and got.why != "fenced"
-                pause_s = min(LOOK_S if notified else poll_s, wait_until - loop.clock())
+                pause_s = min(NOTIFIED_POLL_S if notified else poll_s, wait_until - loop.clock())
             elif (got.why == "queue" and turn in ("", got.turn)) or (got.why == "fenced" and not request.spec.wait_ms):
-                # The name is free. A dead waiter or a transaction that is about to end must not make the caller skip its work.
+                # The lease is free, so keep trying: a dead waiter or a transaction that is about to finish must not
+                # make the client skip its work.
                 turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise refused(f"{about}: it is free, but {_OBSTACLES[got.why]}", "try again")
+                    raise refused(f"{about}: the lease is free, but {_OBSTACLES[got.why]}", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
             yield Sleep(max(0.001, min(pause_s, got.seconds, renew_at - loop.clock())))
 
-    def sit_out(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
-        """Wait for a part of the grace period. Raises Unavailable if the caller's own timeout ends first."""
+    def wait_for_grace(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
+        """Sleep through part of the grace period. Raise ``Unavailable`` if an explicit timeout is about to expire."""
         loop, epoch = self.loop, self.rules.grace.root.epoch
-        hint = "the store may have lost leases that are still held"
+        hint = "the store may have lost leases that are still in use, so tenure waits for their holders"
         if self.rules.grace.root.cause is None:
-            hint = "the store is new or may have lost data. If it is new and nobody holds a lease, tenure init skips the wait"
+            hint = (
+                "the store is new or may have lost data. "
+                "If it is new and no process holds a lease, run tenure init to skip the wait"
+            )
         if self._warned_of != epoch:
             self._warned_of = epoch
             logger.warning("store.grace store=%s grants_in_s=%.1f hint=%s", loop.target.shown, grace_s, hint)
         if isinstance(task.timeout_s, DefaultTimeout):
             task.until = max(task.until, loop.clock() + grace_s + task.timeout_s)
         elif loop.clock() + min(grace_s, POLL_MAX_S) >= task.until:
-            raise refused(f"{about}: {loop.target.shown} grants nothing for another {grace_s:.1f} s", hint)
+            raise refused(f"{about}: {loop.target.shown} is in its grace period for another {grace_s:.1f} s", hint)
         yield Sleep(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
@@ -282,18 +292,22 @@ class Holding:
             spec.auto_extend
             and self.loop.clock() - (hold.end - spec.lease_ms / 1000) > lease.renew_every_s * LATE_GRANT
         ):
-            # The timer of the first renewal starts only now, but the lease began before the grant was sent.
+            # The renewal timer only starts now, but the lease has been running since before the request was sent.
             self._renew_soon(lease)
         if hold.renewals_per_s * self.loop.sender.round_trip_s > CROWDED and hold.name not in self._crowded:
             self._crowded.add(hold.name)
-            logger.warning("store.crowded name=%s hint=use a longer lease_time, or several names", hold.name)
-        if not self._looking:
-            self._looking = True
-            self.loop.call_later(LISTEN_AFTER_S, self._look)
+            logger.warning(
+                "store.crowded name=%s hint=this lease has too many holders to renew reliably. "
+                "Use a longer lease_time, or split the group over several names",
+                hold.name,
+            )
+        if not self._listen_scheduled:
+            self._listen_scheduled = True
+            self.loop.call_later(LISTEN_AFTER_S, self._start_listening)
         return lease
 
-    def _look(self) -> None:
-        self._looking = False
+    def _start_listening(self) -> None:
+        self._listen_scheduled = False
         look_for_closed_loops()
         if self.held.leases:
             self.loop.listen()
@@ -309,12 +323,12 @@ class Holding:
         yield from self.grants.withdraw(request)
         self.unreleased -= 1
 
-    def _give_back(self, leases: Grants) -> None:
+    def _release_undelivered(self, leases: Grants) -> None:
         for lease in leases or ():
             if lease.give_back() is not None:
                 self.loop.start(self.release(lease, Outcome.NOT_STARTED), None)
 
-    # Holding.
+    # Renewing and releasing.
 
     def _prolong(self, lease: StoreLease) -> None:
         hold = lease.hold
@@ -324,7 +338,9 @@ class Holding:
         lease.prolong(hold.deadline)
 
     def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:
-        """Run a rule that asks about a lease, and tell the holder. Returns whether the lease goes on."""
+        """Run a rule that checks a lease, update the local state with the result, and return whether it is
+        still held.
+        """
         if lease.given_back or lease.spent():
             return False
         reason = yield from rule
@@ -336,8 +352,8 @@ class Holding:
         self._prolong(lease)
         return True
 
-    def _renew(self, lease: StoreLease, seconds: float, by_hand: bool) -> Rule[bool]:
-        renewed = yield from self._confirm(lease, self.rules.renew(lease.hold, seconds, by_hand=by_hand))
+    def _renew(self, lease: StoreLease, seconds: float, manual: bool) -> Rule[bool]:
+        renewed = yield from self._confirm(lease, self.rules.renew(lease.hold, seconds, manual=manual))
         if renewed:
             lease.renewed_at = self.loop.clock()
         return renewed
@@ -350,7 +366,7 @@ class Holding:
             lease.renewing = True
             seconds = lease.lease_ms / 1000 if lease.auto_extend else 0.0
             task = self.spawn(f"renew {lease.shown!r}", lambda _: self._renew(lease, seconds, False), lease.deadline())
-            # A dead connection must leave time for another one.
+            # Use a short timeout, so that there is time to retry on a new connection if this one is dead.
             task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
             task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
             task.wanted, task.ended = lambda: lease.key in self.held.leases, ended
@@ -367,18 +383,18 @@ class Holding:
             return Extended(lease.remaining())
 
         task = Task(self.loop, f"extend {lease.shown!r}", rule, self.timeout_s)
-        task.instead = Unknown()
+        task.timeout_result = Unknown()
         _make_urgent(task, lease)
         return task
 
-    def _look_at(self, lease: StoreLease) -> Rule[LossReason | None]:
+    def _check_lease(self, lease: StoreLease) -> Rule[LossReason | None]:
         key = NAMES + lease.shown
         seen = yield from self.rules.documents.read(key)
         return (yield from self.rules.verify(lease.hold, decode(NameBody, key, seen.value), seen.epoch))
 
     def _verify(self, lease: StoreLease, task: Task[None]) -> Rule[None]:
         if not lease.over():
-            yield from self._confirm(lease, self._look_at(lease))
+            yield from self._confirm(lease, self._check_lease(lease))
         if lease.over() and lease.reason:
             raise lost_error(lease.shown, lease.token, lease.reason, lease.detail)
 
@@ -421,9 +437,10 @@ class Holding:
         def rule(task: Task[int]) -> Rule[int]:
             done = yield from self.rules.revoke(name, slot, token, force, revocation)
             if force:
-                # A holder that writes the same record again does not consult its lease first, so stop it now. If that takes too
-                # long, the revocation stands, and the next grant settles the rest.
-                task.instead = done.value
+                # A holder that keeps writing the same record does not check its lease each time, so invalidate its
+                # pending writes now. If that times out, the revocation still counts, and the next acquisition finishes
+                # the cleanup.
+                task.timeout_result = done.value
                 yield from self.rules.names.settle(name, done.body)
             return done.value
 

@@ -1,4 +1,4 @@
-"""Reads the URL of a store: which provider, tenure's own parameters, and what must stay secret."""
+"""Parses store URLs: selects the adapter, extracts tenure's own parameters, and redacts secrets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMESPACE: Final = "default"
 GRACE_S: Final = 30.0
 GRACE_MAX_S: Final = 3600.0
 
-# By scheme: a module of ``providers``, and its class.
+# Maps a URL scheme to ``module:class`` in the ``providers`` package.
 PROVIDERS: Final = {
     "memory": "memory:MemoryStore",
     "sqlite": "sqlite:SqliteStore",
@@ -31,32 +31,34 @@ PROVIDERS: Final = {
     "dynamodb": "dynamodb:DynamodbStore",
 }
 
-# ``redis:7101`` is the address of a raft node, so a slash, a question mark or nothing must follow the colon.
+# The colon must be followed by a slash, a question mark or the end of the string, because ``redis:7101`` is the
+# ``host:port`` address of a Raft node.
 _URL: Final = re.compile(r"(?!unix:)([a-z][a-z0-9]*)(\+[a-z0-9_]+)?:(?=[/?]|$)", re.IGNORECASE)
-# A value that is not percent-encoded may contain "&", so it includes the following parts that have no "=".
+# A secret that is not percent-encoded may contain "&", so the match extends over any following parts without "=".
 _SECRET_PARAMETER: Final = re.compile(
     r"([?&;][^=&;\s]*(?:pass|pwd|secret|token|key)[^=&;\s]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
 )
 _BEFORE_PASSWORD: Final = r"([a-zA-Z0-9+_]+:/{1,2}[^:/]*:)"
 _PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
-# A message may have cut the URL off before its "@". In "redis://host:6379: reason", what follows is not a password.
+# A message may have truncated the URL before its "@". The lookahead excludes "redis://host:6379: reason", which
+# contains no password.
 _QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
 _LOCATION: Final = ("context", "db", "dbname", "host", "hostaddr", "options", "port", "service", "unix_socket", "user")
-_ENCODE: Final = "percent-encode special characters in its password, for example / as %2F and @ as %40"
+_ENCODE: Final = "percent-encode any special characters in the password, for example / as %2F and @ as %40"
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A store, and how to use it.
+    """A parsed store URL.
 
     Attributes:
-        url: for the provider. It may hold a password.
-        shown: the URL without credentials and parameters.
-        grace_s: see ``Promises.grace``.
-        clocks: whether two wall clocks that agree may end a lease.
-        max_connections: the largest number of connections that one coordinator opens in one process.
+        url: the URL to pass to the adapter. It may contain a password.
+        shown: the URL without credentials or parameters, for use in messages.
+        grace_s: the grace period in seconds. See ``Promises.grace``.
+        clocks: whether a lease may be treated as expired when the store's clock and the local clock both say so.
+        max_connections: the maximum number of connections per coordinator and process.
     """
 
     url: str = field(repr=False)
@@ -68,29 +70,34 @@ class Target:
     max_connections: int
 
     def store(self) -> Store:
-        """Make a store that is not open yet. Raises UsageError for a URL that the provider cannot read."""
+        """Create the adapter without opening it. Raise ``UsageError`` if the adapter rejects the URL."""
         try:
             store = self.provider(self.url, self.namespace)
         except UsageError as error:
             raise type(error)(self.redact(error.detail), self.redact(error.hint)) from None
         except ValueError:
-            # The message may quote any part of the URL.
-            raise UsageError(f"the URL of {self.shown} cannot be read", _ENCODE) from None
+            # The original message is dropped because it may quote the password.
+            raise UsageError(f"cannot parse the URL for {self.shown}", _ENCODE) from None
         store.max_connections = self.max_connections
         return store
 
     @property
     def location(self) -> str:
-        """What distinguishes this store from others, without secrets. The user matters because it can choose the schema."""
+        """A string that identifies this store and namespace, and contains no secrets.
+
+        It includes the user name, because different users can have different default schemas.
+        """
         credentials, at, _ = self.url.partition("//")[2].partition("/")[0].rpartition("@")
         parameters = sorted(each for each in parse_qsl(self.url.partition("?")[2]) if each[0] in _LOCATION)
-        return f"{self.provider.__name__} {credentials.partition(':')[0]}{at}{self.shown.partition(':')[2]} {parameters} {self.namespace}"
+        user, address = credentials.partition(":")[0], self.shown.partition(":")[2]
+        return f"{self.provider.__name__} {user}{at}{address} {parameters} {self.namespace}"
 
     def redact(self, text: str) -> str:
-        """Return ``text`` without the secrets of the URL."""
+        """Return ``text`` with the URL's secrets replaced by ``***``."""
         password = found[2] if (found := _PASSWORD.match(self.url)) else ""
         secrets = {password, *(value for _, value in _SECRET_PARAMETER.findall(self.url))}
-        # A client library may cut a secret into pieces, and quote one as a parameter or as a host in lower case.
+        # A client library may split a secret at delimiters, and then quote a piece as a parameter or a lower-case host
+        # name.
         pieces = {piece for secret in secrets for piece in re.split("[@/?#:&=,]", secret) if len(piece) > 2} - secrets
         secrets |= {*pieces, *map(str.lower, pieces)}
         secrets |= {*map(unquote, secrets), *map(unquote_plus, secrets)}
@@ -101,12 +108,12 @@ class Target:
 
 
 def mask_urls(text: str) -> str:
-    """Return ``text`` without the passwords of any URLs in it, for messages that quote a user's input."""
+    """Mask the passwords of all URLs in ``text``. Use this for messages that quote user input."""
     return _SECRET_PARAMETER.sub(r"\1***", _QUOTED_PASSWORD.sub(r"\1***", text))
 
 
 def unwrap(target: Any) -> Any:
-    """Return the string, including the password, of a URL object such as pydantic's or SQLAlchemy's.
+    """Convert a URL object, such as pydantic's or SQLAlchemy's, to a string that includes the password.
 
     Any other value is returned unchanged.
     """
@@ -120,12 +127,15 @@ def unwrap(target: Any) -> Any:
 
 
 def is_url(target: object) -> bool:
-    """Whether ``target`` names a store, and not raft nodes."""
+    """Return whether ``target`` is a store URL, as opposed to a list of Raft node addresses."""
     return isinstance(target, str) and _URL.match(target.strip()) is not None
 
 
 def find(url: str, namespace: str | None = None) -> Target:
-    """Read a URL for which ``is_url`` holds. Raises UsageError."""
+    """Parse a store URL, or raise ``UsageError`` if it is invalid.
+
+    The errors do not quote parameter values, because a value may be part of a password that was not percent-encoded.
+    """
     base, _, query = _with_encoded_password(url.strip()).partition("?")
     scheme = base.partition(":")[0].lower()
     own: dict[str, str] = {}
@@ -137,28 +147,33 @@ def find(url: str, namespace: str | None = None) -> Target:
         else:
             others.append(parameter)
     if namespace is not None and own.get("namespace", namespace) != namespace:
-        raise UsageError("the URL names another namespace than namespace=", "give only one of them")
+        raise UsageError(
+            "the namespace in the URL differs from the namespace= argument", "set the namespace in only one place"
+        )
     namespace = own.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):
         raise UsageError(
-            "the namespace is not valid", "use 1 to 40 characters of a-z 0-9 _ -, beginning with a letter or digit"
+            "invalid namespace", "use 1 to 40 characters from a-z 0-9 _ -, starting with a letter or digit"
         )
     if own.get("clocks", "both") not in ("both", "none"):
-        raise UsageError("the value of clocks is not known", "use clocks=both or clocks=none")
+        raise UsageError("invalid value for the URL parameter clocks", "use clocks=both or clocks=none")
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
-    # After a question mark, an @ may end a password that is not percent-encoded, or lie inside one.
+    # An "@" in the query string suggests a password that is not percent-encoded, so only the scheme is safe to show.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
     grace_s, limit = _grace_s(own.get("grace")), _max_connections(own.get("max_connections"))
     return Target(rest, mask_urls(shown), _provider(scheme), namespace, grace_s, own.get("clocks") != "none", limit)
 
 
 def _with_encoded_password(url: str) -> str:
-    """Percent-encode the password, so that no client library splits it. Raises UsageError if its end is ambiguous."""
+    """Percent-encode the password so that client libraries do not split it.
+
+    Raise ``UsageError`` if it is unclear where the password ends.
+    """
     scheme, slashes, rest = url.partition("//")
     authority = scheme + slashes + re.split("[/?#]", rest)[0]
     password = _PASSWORD.match(url)
     if password and password.end() > len(authority) and not _AT_ONLY_IN_PARAMETERS.match(url):
-        raise UsageError("the URL cannot be read", _ENCODE)
+        raise UsageError("cannot parse the store URL", _ENCODE)
     if not (password := _PASSWORD.match(authority)):
         return url
     encoded = quote(re.sub("%(?![0-9a-fA-F]{2})", "%25", password[2]), safe="%+", errors="surrogateescape")
@@ -177,12 +192,15 @@ def _grace_s(text: str | None) -> float:
     if text is None:
         return GRACE_S
     if not re.fullmatch(r"\d+(\.\d+)?", text) or not (float(text) == 0 or 0.5 <= float(text) <= GRACE_MAX_S):
-        raise UsageError("grace is out of range", f"use 0.5 to {GRACE_MAX_S:g} seconds, or 0 for no grace period")
+        raise UsageError(
+            "invalid value for the URL parameter grace",
+            f"use 0.5 to {GRACE_MAX_S:g} seconds, or 0 to disable the grace period",
+        )
     return float(text)
 
 
 def _provider(scheme: str) -> type[Store]:
-    """``postgresql+psycopg`` finds the provider of ``postgresql``."""
+    """Return the adapter class for a URL scheme. A driver suffix, as in ``postgresql+psycopg``, is ignored."""
     name = scheme.partition("+")[0]
     if name in PROVIDERS:
         module, _, attribute = PROVIDERS[name].partition(":")
@@ -193,7 +211,7 @@ def _provider(scheme: str) -> type[Store]:
     added = entry_points(group=ENTRY_POINTS)
     if name not in added.names:
         raise UsageError(
-            f"no store is known for {name}:", f"use one of {', '.join(sorted({*PROVIDERS, *added.names}))}"
+            f"unsupported URL scheme {name!r}", f"use one of {', '.join(sorted({*PROVIDERS, *added.names}))}"
         )
     loaded: type[Store] = added[name].load()
     return loaded

@@ -1,4 +1,4 @@
-"""Follows the store itself: records a new epoch as soon as an answer shows it, and keeps ``promises`` up to date."""
+"""Records a store's crashes and failovers as soon as they are detected, and keeps ``promises`` up to date."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ REFRESH_S: Final = 5.0
 
 
 class Monitor:
-    """It sends nothing while the process makes no calls and does not read ``promises``."""
+    """Tracks the store's epoch and settings. It sends requests only while the process uses the store or reads
+    ``promises``.
+    """
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding
@@ -27,7 +29,7 @@ class Monitor:
         self._loop.active = self.refresh_if_stale
 
     def refresh_if_stale(self) -> None:
-        """Ask the store in the background what it promises now. Any thread may call this."""
+        """Refresh the store's guarantees in the background if they are out of date. This method is thread-safe."""
         loop = self._loop
         if loop.clock() >= self._refresh_at and not loop.closing and not loop.forked:
             self._refresh_at = loop.clock() + REFRESH_S
@@ -40,7 +42,7 @@ class Monitor:
         if (promises := (yield Refresh())) is None:
             self._refresh_at = float("inf")
         else:
-            self._loop.promised(promises)
+            self._loop.update_promises(promises)
             yield from self._holding.rules.grace.record_durability()
 
     def _epoch_changed(self) -> None:
@@ -53,7 +55,11 @@ class Monitor:
             task.background, task.ended = True, ended
 
     def _record_epoch(self, task: Task[Any]) -> Rule[None]:
-        """This dates an event that the store cannot date itself, and starts the grace period before anybody needs a lease."""
+        """Record a new epoch in the root document.
+
+        Doing this right away timestamps the event on stores that cannot report its time, and starts the grace period
+        before any process needs a lease.
+        """
         grace = self._holding.rules.grace
         yield from grace.left()
         root = grace.root
@@ -62,6 +68,6 @@ class Monitor:
             logger.warning(
                 "store.new_epoch store=%s cause=%s ago_s=%.1f", self._loop.target.shown, root.cause or "unknown", ago_s
             )
-            # Another server may have taken over, with other settings.
+            # A different server, with different settings, may have taken over.
             self._spawn_refresh()
         self._recorded = root.epoch

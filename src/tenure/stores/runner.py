@@ -1,4 +1,7 @@
-"""One process's connection to a store. Rules run on the I/O thread, and the store's blocking calls on a few threads of their own."""
+"""The event loop that connects one process to a store.
+
+Rules run on the I/O thread, while the adapter's blocking calls run in a small thread pool.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.lookup import Target
-from tenure.stores.rules.documents import EVERYBODY, refused
+from tenure.stores.rules.documents import WAKE_ALL, refused
 from tenure.stores.rules.names import RECORDS
-from tenure.stores.rules.requests import AskOutbox, DescribeEpoch, EndTransactions, Scan, StoreRequest
+from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, OutboxCall, Scan, StoreRequest
 from tenure.stores.sender import PendingRequest, Sender
 from tenure.stores.store import Read, Swap
 
@@ -34,16 +37,17 @@ logger = logging.getLogger(__name__)
 RETRY_MAX_S: Final = 1.0
 CLOSE_S: Final = 0.05
 BEAT_S: Final = 0.02
-# A call that fails this close to its caller's deadline says nothing about the store, unless it had been in flight for long.
+# A call that fails this close to its deadline does not count as a store failure, because it may simply have had too
+# little time. The exception is a call that was in flight for longer than ``HUNG_S``.
 CUT_SHORT_S: Final = 0.005
 HUNG_S: Final = 1.0
-# One for ordinary calls, one for renewals, and one to listen on. With fewer, waiters poll.
+# Notifications need a third connection, besides those for ordinary calls and renewals. With fewer, waiters poll.
 CONNECTIONS_TO_LISTEN: Final = 3
-NO_ANSWER: Final = "no answer in time"
+TIMED_OUT: Final = "timed out waiting for a response"
 
 
-class _TurnedAway(Unavailable):
-    """The store refuses this process for now. That is logged like an outage, but others may well reach the store meanwhile."""
+class _Rejected(Unavailable):
+    """The store is rejecting this process. This is logged like an outage, but other processes may still have access."""
 
     answered = True
 
@@ -56,29 +60,30 @@ class RunningTask(Protocol):
 
 
 class StoreLoop(CallLoop):
-    """The tasks of one process, and its connections to the store.
+    """Owns one process's running tasks and its connections to the store.
 
     Args:
-        accepted: the store has accepted this URL before, so if it refuses the account now, that may well be temporary.
+        accepted: whether the store has accepted these credentials before. If so, authentication and permission errors
+            are treated as temporary.
 
     Attributes:
-        promises: what the store last said about itself. None until it is open.
-        lines: by key, the ``Line`` of the tasks that wait for it.
-        waiting: by key and waiter, what to call when a write wakes that waiter.
-        listening: whether the store notifies this process at the moment.
-        subscribers: see ``Backend.subscribe``.
-        changed: called with a key whose holders should check their leases, or with an empty key for all.
-        active: called whenever the store has answered.
+        promises: the guarantees that the store last reported, or None until it is open.
+        lines: the ``WaitQueue`` for each key that tasks are waiting for.
+        waiting: the callbacks that wake waiters on a notification, by key and waiter id.
+        listening: whether this process is currently receiving notifications from the store.
+        subscribers: the callbacks registered with ``Backend.subscribe``.
+        changed: a callback that makes the holders of a key check their leases. An empty key means all holders.
+        active: a callback that runs after every response from the store.
     """
 
     def __init__(self, env: Timers, target: Target, accepted: bool = False) -> None:
         super().__init__(env)
         self.target = target
         self.store = target.store()
-        self.sender = Sender(self, self.carry, self._trim, self.store.batches)
+        self.sender = Sender(self, self.dispatch, self._trim, self.store.batches)
         self.promises: Promises | None = None
         self.tasks: dict[RunningTask, None] = {}
-        self.lines: dict[str, Any] = {}
+        self.wait_queues: dict[str, Any] = {}
         self.waiting: dict[str, dict[str, Callable[[], object]]] = {}
         self.listening = False
         self.subscribers: dict[object, Callable[[str], object]] = {}
@@ -104,7 +109,10 @@ class StoreLoop(CallLoop):
         return self._error
 
     def ensure_beat(self) -> None:
-        """Wait a moment before new leases get their timers, because most are released before then. Call this on the I/O thread."""
+        """Schedule the setup of timers for new leases. Call this on the I/O thread.
+
+        The setup is delayed briefly because most leases are released before they need a timer.
+        """
         if not self._beat_due:
             self._beat_due = True
             self.call_later(BEAT_S, self._beat)
@@ -114,7 +122,7 @@ class StoreLoop(CallLoop):
         self.catch_up()
 
     def serving_since(self, moment: float) -> bool:
-        """Whether the store has answered since then, and no call has failed."""
+        """Return whether the store has responded since ``moment``, with no failed calls in that time."""
         return self._failed_at < moment <= self._answered_at
 
     def stop(self) -> None:
@@ -126,8 +134,8 @@ class StoreLoop(CallLoop):
         self.store.close()
         self._threads.close(CLOSE_S)
 
-    def promised(self, promises: Promises) -> None:
-        """Take note of what the store says about itself, when it opens and whenever that is refreshed."""
+    def update_promises(self, promises: Promises) -> None:
+        """Apply the guarantees that the store reported from ``open`` or ``refresh``."""
         limit = self.target.max_connections
         if promises.wakes == "push" and limit < CONNECTIONS_TO_LISTEN:
             promises = dataclasses.replace(promises, wakes="poll")
@@ -135,7 +143,7 @@ class StoreLoop(CallLoop):
         self.promises = promises
 
     def listen(self) -> None:
-        """Let the store notify this process from now on, if it can. That takes one more connection."""
+        """Start listening for notifications if the store supports them. This uses an additional connection."""
         if self._listener is None and self.promises is not None and self.promises.wakes == "push" and not self.closing:
             self._listener = threading.Thread(target=self._listen, name="tenure-store-listener", daemon=True)
             self._listener.start()
@@ -153,20 +161,20 @@ class StoreLoop(CallLoop):
         if subscription in self.subscribers and not self.stopped:
             self.subscribers[subscription](message)
 
-    def carry(self, jobs: list[PendingRequest]) -> None:
-        """Make one call to the store. The simulation replaces this."""
+    def dispatch(self, batch: list[PendingRequest]) -> None:
+        """Send a batch to the store on a pool thread. The simulation overrides this method."""
         try:
-            self._threads.submit(lambda: self.post(self.finished, jobs, self._answers(jobs)))
+            self._threads.submit(lambda: self.post(self.finished, batch, self._answers(batch)))
         except RuntimeError as error:
-            self.post(self.finished, jobs, [Unavailable(str(error))] * len(jobs))
+            self.post(self.finished, batch, [Unavailable(str(error))] * len(batch))
 
-    def finished(self, jobs: list[PendingRequest], answers: list[Any]) -> None:
+    def finished(self, batch: list[PendingRequest], answers: list[Any]) -> None:
         wakes = []
         outage: CoordinationError | None = None
-        for job, answer in zip(jobs, answers, strict=True):
-            request = job.request
+        for pending, answer in zip(batch, answers, strict=True):
+            request = pending.request
             if isinstance(answer, CoordinationError):
-                if isinstance(answer, _TurnedAway) or not answer.answered:
+                if isinstance(answer, _Rejected) or not answer.answered:
                     outage = answer
                 if isinstance(request, EndTransactions) and answer.answered:
                     logger.warning("store.transaction_not_ended key=%s error=%s", request.key, answer)
@@ -175,10 +183,10 @@ class StoreLoop(CallLoop):
         now = self.clock()
         if outage is None:
             self._answered_at = now
-        elif now < max(job.until for job in jobs) - CUT_SHORT_S or now - jobs[0].sent_at > HUNG_S:
+        elif now < max(pending.until for pending in batch) - CUT_SHORT_S or now - batch[0].sent_at > HUNG_S:
             self._failed_at = now
         self._report(outage)
-        self.sender.finished(jobs, answers)
+        self.sender.finished(batch, answers)
         for key, waiter in wakes:
             self._woken(key, waiter)
         if outage is None:
@@ -192,10 +200,10 @@ class StoreLoop(CallLoop):
                 logger.info("store.reachable store=%s", self.target.shown)
             self._error, self._failures = "", 0
             return
-        if not self._error or outage.detail != NO_ANSWER:
+        if not self._error or outage.detail != TIMED_OUT:
             self._error = outage.detail
         self._failures += 1
-        # One failure is usual for a connection that was idle.
+        # A single failure is normal when an idle connection has been dropped, so only the second one is logged.
         if self._failures == 2 and not self.stopped:
             logger.warning("store.unreachable store=%s error=%s", self.target.shown, outage.detail)
 
@@ -206,53 +214,53 @@ class StoreLoop(CallLoop):
     def _woken(self, key: str, waiter: str) -> None:
         if self.stopped or key.startswith(RECORDS):
             return
-        everybody = waiter in ("", EVERYBODY)
+        wake_all = waiter in ("", WAKE_ALL)
         for waiting in [self.waiting.get(key, {})] if key else list(self.waiting.values()):
-            for wake in [wake for each, wake in waiting.items() if everybody or each == waiter]:
+            for wake in [wake for each, wake in waiting.items() if wake_all or each == waiter]:
                 wake()
-        if everybody:
+        if wake_all:
             self.changed(key)
 
-    def heard(self, key: str, waiter: str) -> None:
+    def on_notification(self, key: str, waiter: str) -> None:
         self.listening = True
         if not key or key.startswith(RECORDS):
             self.publish(waiter)
         self._woken(key, waiter)
 
-    def _deaf(self) -> None:
+    def _on_listener_lost(self) -> None:
         if self.listening:
             self.listening = False
             self.publish("")
             self._woken("", "")
 
-    # On other threads.
+    # The following methods run outside the I/O thread.
 
     def _left_s(self, until: float) -> float:
         left_s = until - self.clock()
         if left_s <= 0 or self._closed.is_set():
-            raise Unavailable(NO_ANSWER)
+            raise Unavailable(TIMED_OUT)
         return left_s
 
-    def _answers(self, jobs: list[PendingRequest]) -> list[Any]:
-        until, requests = max([job.until for job in jobs]), [job.request for job in jobs]
+    def _answers(self, batch: list[PendingRequest]) -> list[Any]:
+        until, requests = max([pending.until for pending in batch]), [pending.request for pending in batch]
         answers: list[Any]
         try:
             if self.promises is None:
-                # The sender allows one call at a time until this has succeeded.
-                self.promised(self.store.open(self._left_s(until)))
+                # The sender allows only one call at a time until ``open`` has succeeded, so no lock is needed.
+                self.update_promises(self.store.open(self._left_s(until)))
             if self.store.batches and isinstance(requests[0], (Read, Swap)):
                 answers = self.store.many(cast("list[Read | Swap]", requests), self._left_s(until))
             else:
-                answers = [self._ask(requests[0], self._left_s(until))]
+                answers = [self._execute(requests[0], self._left_s(until))]
             self._accepted = True
         except Exception as error:
-            explained = self._explained(error)
+            explained = self._translate_error(error)
             if explained.answered and not isinstance(requests[0], EndTransactions):
-                explained = _TurnedAway(explained.detail, explained.hint)
-            return [copy.copy(explained) for _ in jobs]
-        return [self._explained(each) if isinstance(each, Exception) else each for each in answers]
+                explained = _Rejected(explained.detail, explained.hint)
+            return [copy.copy(explained) for _ in batch]
+        return [self._translate_error(each) if isinstance(each, Exception) else each for each in answers]
 
-    def _ask(self, request: StoreRequest, timeout_s: float) -> object:
+    def _execute(self, request: StoreRequest, timeout_s: float) -> object:
         if isinstance(request, Read):
             return self.store.read(*request, timeout_s)
         if isinstance(request, Swap):
@@ -264,20 +272,23 @@ class StoreLoop(CallLoop):
             return None
         if isinstance(request, DescribeEpoch):
             return self.store.describe_epoch(timeout_s)
-        if isinstance(request, AskOutbox):
+        if isinstance(request, OutboxCall):
             return request.call(timeout_s)
         return self.store.refresh(timeout_s)
 
-    def _explained(self, error: Exception) -> CoordinationError:
-        """A new error without the provider's traceback or cause, which may hold the password."""
+    def _translate_error(self, error: Exception) -> CoordinationError:
+        """Convert an adapter's exception to a tenure error.
+
+        The original traceback and cause are dropped because they may contain the password.
+        """
         setup = self.store.setup()
 
         def redact(text: str) -> str:
-            # A password such as "tenure" must not spoil the commands that an administrator is asked to run.
+            # Leave the setup commands intact, because redacting a password such as "tenure" would garble them.
             return setup.join(map(self.target.redact, text.split(setup) if setup else [text]))
 
         if isinstance(error, (UsageError, AuthenticationError)) and self._accepted:
-            return _TurnedAway(redact(error.detail), redact(error.hint))
+            return _Rejected(redact(error.detail), redact(error.hint))
         if isinstance(error, (UsageError, AuthenticationError, ProtocolError)):
             return type(error)(f"{self.target.shown}: {redact(error.detail)}", redact(error.hint))
         if isinstance(error, Unavailable) and error.answered:
@@ -287,12 +298,14 @@ class StoreLoop(CallLoop):
 
     def _listen(self) -> None:
         def woken(key: str, waiter: str) -> None:
-            self.post(self.heard, key, waiter)
+            self.post(self.on_notification, key, waiter)
 
         while not self._closed.is_set():
             try:
                 self.store.listen(woken)
             except Exception as error:
-                logger.debug("store.not_listening store=%s error=%s", self.target.shown, self._explained(error).detail)
-            self.post(self._deaf)
+                logger.debug(
+                    "store.not_listening store=%s error=%s", self.target.shown, self._translate_error(error).detail
+                )
+            self.post(self._on_listener_lost)
             self._closed.wait(RETRY_MAX_S)

@@ -1,8 +1,8 @@
-"""Decides which requests travel together, and how many connections are in use.
+"""Batches requests to the store, and decides how many connections to use.
 
-A process normally has one call to the store in progress, and whatever arrives meanwhile waits and forms the next batch. So a process
-that is mostly idle needs one connection. When that connection has been busy for a while, because of load or because a call hangs, more
-are used, up to the limit. One of those is reserved for renewals.
+A process normally has one call in flight. Requests that arrive in the meantime form the next batch, so a lightly loaded
+process needs only one connection. If that connection stays busy, because of load or because a call hangs, more
+connections are used, up to the limit. One of them is reserved for lease renewals.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from tenure.stores.rules.requests import StoreRequest
 from tenure.stores.store import BATCH_MAX_REQUESTS, Read, Swap
 
 BATCH_MAX_BYTES: Final = 1 << 20
-# More connections are used when one has been busy for this long without a break, and for at least so many round trips.
+# Additional connections are used once the first has been continuously busy for this many seconds and round trips.
 BUSY_S: Final = 0.25
 BUSY_ROUND_TRIPS: Final = 6
-# A second connection helps if the first one hangs. If that one gets no answer either, more would only add to the store's trouble.
+# A second connection helps if the first one hangs. If the second one hangs too, more would only add load to a store
+# that is already struggling.
 STALLED_CALLS: Final = 2
-# They are closed when they have not been needed for this long.
+# Additional connections are closed after they have been unused for this long.
 TRIM_AFTER_S: Final = 1.0
 
 
@@ -35,17 +36,17 @@ class RequestOwner(Protocol):
     retrying: bool
     patience_s: float
 
-    def delivered(self, job: PendingRequest, answer: Any) -> None: ...
+    def delivered(self, pending: PendingRequest, answer: Any) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
 class PendingRequest:
-    """One request on its way to the store.
+    """A request that is queued or in flight.
 
     Attributes:
-        until: when its owner stops waiting.
-        sent: it was handed to the store, so it may take effect.
-        dropped: its owner no longer wants it.
+        until: the time at which the owner stops waiting for the response.
+        sent: whether the request was passed to the adapter, and may therefore take effect.
+        dropped: whether the owner has abandoned the request.
     """
 
     owner: RequestOwner
@@ -56,11 +57,11 @@ class PendingRequest:
     dropped: bool = False
 
 
-def _place_of_retry(queue: deque[PendingRequest]) -> int:
-    """Return where to insert the request of a task whose swap was refused.
+def _retry_position(queue: deque[PendingRequest]) -> int:
+    """Return the queue position for the request of a task whose last swap was rejected.
 
-    At the end of a long queue, the next swap would be out of date again before it is sent, so the task might never succeed. Retries
-    therefore go to the front, where they alternate with the other requests so that they cannot starve them.
+    At the back of a long queue, the next swap would be stale again by the time it is sent, so the task might never
+    succeed. Retries therefore go near the front, where they alternate with other requests so that neither kind starves.
     """
     for place, (before, after) in enumerate(itertools.pairwise(queue), 1):
         if not (before.owner.retrying or after.owner.retrying):
@@ -69,59 +70,64 @@ def _place_of_retry(queue: deque[PendingRequest]) -> int:
 
 
 class Sender:
-    """The requests of one process that wait for a connection or are in flight. It runs on the I/O thread.
+    """Schedules one process's requests onto the available connections. It runs on the I/O thread.
 
     Args:
-        carry: sends jobs in one call to the store, and then calls ``finished``, whatever happens.
-        trim: closes the connections that are no longer needed.
+        carry: a function that sends a batch to the store in one call. It must always call ``finished`` afterwards, even
+            on failure.
+        trim: a function that closes the connections that are no longer needed.
 
     Attributes:
-        limit: how many calls may be in progress.
-        round_trip_s: how long a call usually takes.
+        limit: the maximum number of concurrent calls.
+        round_trip_s: an estimate of how long a call takes.
     """
 
     def __init__(
-        self, loop: CallLoop, carry: Callable[[list[PendingRequest]], object], trim: Callable[[], object], batches: bool
+        self,
+        loop: CallLoop,
+        dispatch: Callable[[list[PendingRequest]], object],
+        trim: Callable[[], object],
+        batches: bool,
     ) -> None:
         self._loop = loop
-        self._carry = carry
+        self._dispatch = dispatch
         self._trim = trim
         self._batches = batches
         self.limit = 1
         self._urgent: deque[PendingRequest] = deque()
         self._ordinary: deque[PendingRequest] = deque()
-        # The first job of each call in progress.
-        self._flights: set[PendingRequest] = set()
+        # Each call in flight is represented by the first request of its batch.
+        self._in_flight: set[PendingRequest] = set()
         self._busy_since = 0.0
         self._answered_at = self.round_trip_s = 0.0
         self._held = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
 
-    def add(self, *jobs: PendingRequest) -> None:
-        if not (self._flights or self._held):
+    def add(self, *batch: PendingRequest) -> None:
+        if not (self._in_flight or self._held):
             self._busy_since = self._loop.clock()
-        owner = jobs[0].owner
+        owner = batch[0].owner
         queue = self._urgent if owner.urgent else self._ordinary
-        for job in jobs:
-            queue.insert(_place_of_retry(queue) if owner.retrying else len(queue), job)
+        for pending in batch:
+            queue.insert(_retry_position(queue) if owner.retrying else len(queue), pending)
         self._pump()
 
-    def finished(self, jobs: list[PendingRequest], answers: list[Any]) -> None:
-        """Hand the answers to their owners. The requests that these make next go into one batch."""
-        self._flights.remove(jobs[0])
+    def finished(self, batch: list[PendingRequest], answers: list[Any]) -> None:
+        """Deliver the responses to their tasks. The requests that those tasks make next are batched together."""
+        self._in_flight.remove(batch[0])
         now = self._loop.clock()
-        if self._flights and self._parallel_at is not None:
+        if self._in_flight and self._parallel_at is not None:
             self._parallel_at = now
         if not isinstance(answers[0], Exception):
             self._answered_at = now
-            # This follows a faster answer quickly and a slower one slowly, so that one slow call does not count as distance.
-            self.round_trip_s = min(now - jobs[0].sent_at, self.round_trip_s * 1.5 + 0.005)
+            # The estimate falls quickly but rises slowly, so that one slow call is not mistaken for network latency.
+            self.round_trip_s = min(now - batch[0].sent_at, self.round_trip_s * 1.5 + 0.005)
         self._held = True
         try:
-            for job, answer in zip(jobs, answers, strict=True):
-                if not job.dropped:
-                    job.owner.delivered(job, answer)
+            for pending, answer in zip(batch, answers, strict=True):
+                if not pending.dropped:
+                    pending.owner.delivered(pending, answer)
         finally:
             self._held = False
         self._pump()
@@ -139,15 +145,15 @@ class Sender:
                     break
 
     def _may_start(self, owner: RequestOwner) -> bool:
-        flights = self._flights
-        if not flights:
+        in_flight = self._in_flight
+        if not in_flight:
             return True
-        if len(flights) >= self.limit:
+        if len(in_flight) >= self.limit:
             return False
-        if not owner.urgent and sum(not job.owner.urgent for job in flights) >= self.limit - 1:
+        if not owner.urgent and sum(not pending.owner.urgent for pending in in_flight) >= self.limit - 1:
             return False
         busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self.round_trip_s)
-        if not owner.urgent and len(flights) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
+        if not owner.urgent and len(in_flight) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
             return False
         at = self._busy_since + (min(busy_s, owner.patience_s) if owner.urgent else busy_s)
         if (wait_s := at - self._loop.clock()) <= 0:
@@ -163,46 +169,46 @@ class Sender:
         self._pump()
 
     def _start(self, queue: deque[PendingRequest]) -> None:
-        jobs, now = self._take(queue), self._loop.clock()
-        if self._flights:
+        batch, now = self._take(queue), self._loop.clock()
+        if self._in_flight:
             if self._parallel_at is None:
                 self._loop.call_later(TRIM_AFTER_S, self._trim_if_quiet)
             self._parallel_at = now
-        self._flights.add(jobs[0])
-        for job in jobs:
-            job.sent, job.sent_at = True, now
-        self._carry(jobs)
+        self._in_flight.add(batch[0])
+        for pending in batch:
+            pending.sent, pending.sent_at = True, now
+        self._dispatch(batch)
 
     def _take(self, queue: deque[PendingRequest]) -> list[PendingRequest]:
-        """Take the first job, and as many of the next ones as may share its batch."""
+        """Remove the first request from the queue, along with as many others as can be batched with it."""
         if not self._batches or len(queue) == 1 or not isinstance(queue[0].request, (Read, Swap)):
             first = queue.popleft()
-            # A task with many requests takes turns with the others.
-            queue.rotate(-sum(1 for _ in itertools.takewhile(lambda job: job.owner is first.owner, queue)))
+            # Move this task's remaining requests to the back, so that it does not starve other tasks.
+            queue.rotate(-sum(1 for _ in itertools.takewhile(lambda pending: pending.owner is first.owner, queue)))
             return [first]
-        jobs: list[PendingRequest] = []
+        batch: list[PendingRequest] = []
         later: list[PendingRequest] = []
         swapped: set[str] = set()
         size = 0
-        while queue and len(jobs) + len(later) < BATCH_MAX_REQUESTS and size < BATCH_MAX_BYTES:
-            job = queue.popleft()
-            request = job.request
-            if job.dropped:
+        while queue and len(batch) + len(later) < BATCH_MAX_REQUESTS and size < BATCH_MAX_BYTES:
+            pending = queue.popleft()
+            request = pending.request
+            if pending.dropped:
                 continue
             if isinstance(request, Swap) and request.key not in swapped:
                 swapped.add(request.key)
                 size += len(request.new.value) if request.new else 0
-                jobs.append(job)
+                batch.append(pending)
             else:
-                (jobs if isinstance(request, Read) else later).append(job)
+                (batch if isinstance(request, Read) else later).append(pending)
         queue.extendleft(reversed(later))
-        return jobs
+        return batch
 
     def _trim_if_quiet(self) -> None:
         assert self._parallel_at is not None
         wait_s = self._parallel_at + TRIM_AFTER_S - self._loop.clock()
-        # A connection that is in use during the trim would stay open beside the idle one.
-        if wait_s > 0 or self._flights:
+        # Wait until no call is in flight, because trimming cannot close a connection that is in use.
+        if wait_s > 0 or self._in_flight:
             self._loop.call_later(max(wait_s, TRIM_AFTER_S / 10), self._trim_if_quiet)
         else:
             self._parallel_at = None

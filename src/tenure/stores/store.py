@@ -1,6 +1,7 @@
-"""The wall between the rules of leases and a store: read, compare-and-swap and list documents.
+"""The interface that a database adapter implements: read, compare-and-swap and list documents.
 
-Knows: keys, bytes and versions. Must not know: leases, or what a document means.
+An adapter deals only with keys, bytes and versions. The lease logic is in ``tenure.stores.rules``, so an adapter never
+has to interpret a document.
 """
 
 from __future__ import annotations
@@ -18,21 +19,25 @@ KEY_MAX_BYTES: Final = 260
 MAX_CONNECTIONS: Final = 5
 BATCH_MAX_REQUESTS: Final = 64
 FIRST_EPOCH: Final = "first:"
-"""An epoch that starts with this text says that the store has forgotten nothing since it was created. No grace period is needed."""
+"""Prefix for the epoch of a newly created store. Such a store cannot have lost writes, so it needs no grace period."""
 
 Durability = Literal["none", "flushed", "replicated"]
-"""What a confirmed write survives: nothing for certain, a crash, or also the promotion of a standby."""
+"""Which failures an acknowledged write is guaranteed to survive: none, a crash, or both a crash and a failover."""
 
 
 class Seen(NamedTuple):
-    """What a store holds under one key.
+    """The state of one key, as returned by the store.
 
     Attributes:
-        value: None if the key is absent.
-        version: None if the key is absent. Otherwise anything that can be compared with ``==``, and never comes back for another value.
-        now: the store's wall clock during the call, in seconds since 1970. ``read`` must give it; ``swap`` and ``scan`` may give None.
-        epoch: changes whenever the store may have forgotten a write. Read it in the same step as the value. Empty: the store cannot tell.
-        blocked: the swap was refused because a transaction that is fenced with one of ``Document.fences`` is still open.
+        value: the document, or None if the key does not exist.
+        version: None if the key does not exist. Otherwise any value that supports ``==`` and is never reused for
+            different contents of the key.
+        now: the store's clock during the call, as a Unix timestamp. It is required for ``read``, while ``swap`` and
+            ``scan`` may return None.
+        epoch: a string that changes whenever the store may have lost a write, for example in a failover. Read it
+            atomically with the value. Leave it empty if the store cannot detect such events.
+        blocked: True if the swap was rejected because a transaction fenced with one of the tokens in
+            ``Document.fences`` is still open.
     """
 
     value: bytes | None
@@ -43,17 +48,18 @@ class Seen(NamedTuple):
 
 
 class Document(NamedTuple):
-    """What to write under a key.
+    """A value to write to a key, with hints for the adapter.
 
     Attributes:
-        id: 16 random hex digits, new for each write. A store without versions can use it as one.
-        value: JSON in ASCII, at most 200 KiB.
+        id: 16 random hex digits, unique to this write. A store that has no versions of its own can use it as the
+            version.
+        value: ASCII-encoded JSON of at most 200 KiB.
         token: the newest fencing token in the document, or 0.
-        wake: if it is not empty, pass it to all listeners after the write. It has no spaces.
-        holder: who holds the name, for the store's own tools. It may be empty.
-        durable: False if tenure can tolerate losing this write in a crash, so the store need not wait for its disk.
-        fences: tokens of former holders. Refuse the swap with ``Seen.blocked`` while a transaction that is fenced with one of them is
-            open. This is always empty unless the store has ``fences_transactions``.
+        wake: a notification payload without spaces. If it is not empty, send it to all listeners after the write.
+        holder: the node id of the current lease holder, for display in the store's own tools. It may be empty.
+        durable: False if tenure can tolerate losing this write in a crash, so the store need not wait for the disk.
+        fences: the fencing tokens of former holders. While a transaction fenced with one of them is open, reject the
+            swap and set ``Seen.blocked``. This is always empty unless the store sets ``fences_transactions``.
     """
 
     id: str
@@ -80,22 +86,28 @@ class Swap(NamedTuple):
 
 
 Answer = Seen | tuple[bool, Seen] | Exception
-"""The outcome of one request in a batch: what ``read`` or ``swap`` would have returned or raised."""
+"""The result of one request in a batch: the value that ``read`` or ``swap`` would return, or the error it
+would raise.
+"""
 
 
 class EpochInfo(NamedTuple):
-    """What a store knows about the event that started an epoch. Times are by the store's clock, in seconds since 1970.
+    """Details of the event, such as a crash or a failover, that started an epoch.
+
+    Times are Unix timestamps from the store's clock.
 
     Attributes:
-        epoch: the epoch that these facts describe.
-        began: when the event happened, or None if that is unknown. It may be too late, but it must never be earlier than the last
-            write of the previous epoch.
-        last_write: the time of the namespace's newest write from before the event that still exists, or None if that is unknown.
-            It may be too early, but it must never be too late.
-        examined_to: if ``last_write`` considers only the first keys, the last of them. Where trust is possible, as ``Store.durability``
-            describes, ``last_write`` must not be before the ``Seen.now`` of a swap whose document it has considered.
-        database: identifies the data. It changes when the data is emptied or copied logically, as by restoring a dump. Empty: unknown.
-        timeline: changes when a standby is promoted or a backup is recovered, but not at a restart. Empty: unknown.
+        epoch: the epoch that is described.
+        began: when the event happened, or None if unknown. An estimate may be too late, but must never be earlier than
+            the last write of the previous epoch.
+        last_write: the time of the newest write to the namespace that survived the event, or None if unknown. An
+            estimate may be too early, but must never be too late. If ``Store.durability`` is not ``"none"``, it must
+            also be no earlier than the ``Seen.now`` of any surviving swap among the examined keys.
+        examined_to: the last key that was examined to compute ``last_write``, or None if all keys were examined.
+        database: an identifier that changes when the data is emptied or copied logically, for example by restoring a
+            dump. It is empty if unknown.
+        timeline: an identifier that changes when a standby is promoted or a backup is recovered, but not on a restart.
+            It is empty if unknown.
     """
 
     epoch: str
@@ -107,31 +119,37 @@ class EpochInfo(NamedTuple):
 
 
 class Store(ABC):
-    """One process's way to the documents of one namespace.
+    """Base class for store adapters. An instance gives one process access to the documents of one namespace.
 
-    Methods block, and several threads call them concurrently.
-    Each must end within about ``timeout`` seconds, and must not retry a write.
-    A key has 1 to 260 characters of ``A-Z a-z 0-9 _ - : . /``, and its case matters.
+    Methods are blocking and are called from several threads concurrently. Each must return within about ``timeout``
+    seconds, and must not retry a write. Keys are case-sensitive and consist of 1 to 260 characters from ``A-Z a-z 0-9 _
+    - : . /``.
 
-    Raise ``UsageError`` or ``AuthenticationError`` if asking again cannot help, and ``Unavailable`` if nothing was sent.
-    Any other error means "it may have happened". tenure removes the URL's password from every message.
+    Raise ``UsageError`` or ``AuthenticationError`` if retrying cannot help, and ``Unavailable`` if the request was not
+    sent. After any other exception, tenure assumes that the request may have been applied. tenure removes the URL's
+    password from all error messages.
 
     Args:
-        url: as the user gave it, without tenure's own parameters. Check it here, but do no I/O.
-        namespace: 1 to 40 characters of ``a-z 0-9 _ -``. Two namespaces share no key.
+        url: the user's URL, without the parameters that tenure handles itself. Validate it in the constructor, but do
+            not perform any I/O there.
+        namespace: 1 to 40 characters from ``a-z 0-9 _ -``. Different namespaces must not share keys.
 
     Attributes:
-        clock_step: by how many seconds ``Seen.now`` may be rounded down. It is 1.0 for the ``Date`` header of HTTP.
-        reuses_versions: a deleted key starts its versions again. Then tenure deletes only the records of its job engine.
-        scans_in_order: ``scan`` returns the keys in ascending order of their bytes, within a page and from page to page.
-        delivers_wake: ``listen`` passes on ``Document.wake`` unchanged, for every key.
-        between_processes: False if the documents live inside one process.
-        batches: the store implements ``many``.
-        fences_transactions: the store honours ``Document.fences`` and implements ``end_transactions``.
-        durability: set it in ``open`` and ``refresh``. With anything but ``"none"``, tenure may trust that a new epoch has lost nothing,
-            provided that ``describe_epoch`` reports ``last_write``, ``database`` and ``timeline``.
-        max_connections: the user's limit, which tenure sets before ``open``. tenure never has more calls in progress than this,
-            ``listen`` included. Pass it on if your client library has a pool of its own.
+        clock_step: the resolution of ``Seen.now`` in seconds, if the time is rounded down. For example, it is 1.0 for
+            an HTTP ``Date`` header.
+        reuses_versions: True if a key's versions start over after the key is deleted. tenure then deletes only job
+            records, and keeps all other documents.
+        scans_in_order: True if ``scan`` returns keys in ascending byte order, both within and across pages.
+        delivers_wake: True if ``listen`` delivers ``Document.wake`` unchanged, for every key.
+        between_processes: False if the documents are visible only within one process.
+        batches: True if the adapter implements ``many``.
+        fences_transactions: True if the adapter honors ``Document.fences`` and implements ``end_transactions``.
+        durability: which failures an acknowledged write survives. Set it in ``open`` and ``refresh``. Any value other
+            than ``"none"`` lets tenure conclude that a crash or failover lost no writes, provided that
+            ``describe_epoch`` reports ``last_write``, ``database`` and ``timeline``.
+        max_connections: the user's connection limit, which tenure sets before ``open``. tenure never makes more
+            concurrent calls than this, including ``listen``. If your client library has its own pool, pass the limit to
+            it.
     """
 
     clock_step: float = 0.0
@@ -149,72 +167,96 @@ class Store(ABC):
 
     @abstractmethod
     def open(self, timeout: float) -> Promises:
-        """Connect, and create what is missing. Many processes may do that at once. After an error, tenure calls this again.
+        """Connect, create any missing tables, and return the store's guarantees.
 
-        Fill in ``store``, ``loss``, ``records``, ``wakes``, ``fence_in_transaction`` and ``warnings``. tenure fills in the rest.
+        Several processes may call this concurrently, and tenure calls it again after an error. In the result, set
+        ``store``, ``loss``, ``records``, ``wakes``, ``fence_in_transaction`` and ``warnings``. tenure fills in the
+        other fields.
         """
 
     @abstractmethod
     def read(self, key: str, timeout: float) -> Seen:
-        """Return what is there. It must reflect every swap that was answered before this call."""
+        """Return the current state of a key. The result must reflect every swap that completed before this call."""
 
     @abstractmethod
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
-        """Write ``new`` in one atomic step, if the key has this version. Return whether it had, and what is there afterwards.
+        """Atomically replace a key's document with ``new`` if the key is still at ``version``.
 
-        After a swap that happened, return ``new`` with its own version. Do not read the key again: that may show a later write.
-        ``version`` None: the key must be absent. ``new`` None deletes the key, and always comes with a version.
-        A deletion need not survive a crash.
+        A ``version`` of None means that the key must not exist. A ``new`` of None deletes the key, and is always passed
+        with a version. Deletions do not have to survive a crash.
+
+        Return whether the swap succeeded, and the resulting state of the key. After a successful swap, return ``new``
+        and its version instead of reading the key again, because a read could return a later write.
         """
 
     @abstractmethod
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        """Return some keys that start with ``prefix``, in any order, and the cursor for the next call.
+        """Return one page of the documents whose keys start with ``prefix``, and the cursor for the next page.
 
-        The first cursor is None, and so is the one after the end. A key that exists all the time must come at least once.
+        The cursor is None on the first call. Return None as the cursor after the last page. Keys may be returned in any
+        order, but a key that exists throughout the scan must be returned at least once.
         """
 
     def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
-        """Send 1 to 64 requests in one round trip, and return their answers in the same order.
-
-        A batch is not atomic: each request has its own version check and its own answer. A key occurs in at most one swap, and a read
-        of that key may see the document before or after it. One request that cannot proceed must not hold up the others, so return
-        ``Unavailable`` as its answer. If this method raises, the error applies to every request.
+        """Send 1 to 64 requests in one round trip, and return their results in the same order.
 
         tenure calls this instead of ``read`` and ``swap`` if ``batches`` is set.
+
+        A batch is not atomic: each request has its own version check and its own result. A key appears in at most one
+        swap, and a read of the same key may return the document from before or after that swap. A request that cannot
+        proceed must not block the others, so return an ``Unavailable`` instance as its result. If this method raises,
+        the error applies to every request in the batch.
         """
         raise UsageError(f"{type(self).__name__} does not support batches", "implement many(), or set batches = False")
 
     def refresh(self, timeout: float) -> Promises | None:
-        """Return what ``open`` would promise now, or None if that never changes. tenure calls this every few seconds while it is in use."""
+        """Return the store's current guarantees, as ``open`` would, or None if they never change.
+
+        tenure calls this every few seconds while the store is in use.
+        """
         return None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
-        """Return what is known about the current epoch, or None if nothing is. tenure calls this when it sees a new epoch."""
+        """Return details of the event that started the current epoch, or None if none are available.
+
+        tenure calls this when it sees a new epoch.
+        """
         return None
 
     def outbox(self) -> Outbox | None:
-        """Return the table through which the user's own transactions submit runs, without any I/O. Only PostgreSQL has one."""
+        """Return the outbox through which the application's transactions submit runs, or None if there is none.
+
+        This must not perform any I/O. Only PostgreSQL has an outbox.
+        """
         return None
 
     def end_transactions(self, key: str, tokens: tuple[int, ...], timeout: float) -> None:
-        """Abort the open transactions that are fenced with one of these tokens, because their leases have expired."""
+        """Abort the open transactions that were fenced with one of these tokens, whose leases have expired."""
         return
 
     def trim(self) -> None:
-        """Close all idle connections but one. tenure calls this when a busy period has ended."""
+        """Close all idle connections except one. tenure calls this after a period of high load."""
         return
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
-        """Call ``woken(key, document.wake)`` for writes that have a ``wake``. Block until ``close``, or raise if the connection fails.
+        """Deliver notifications until ``close`` is called, or raise if the connection fails.
 
-        tenure calls this on a thread of its own, and only if ``open`` promised ``wakes="push"``. Messages may be lost.
-        Call ``woken("", "")`` once, as soon as you listen. If you cannot tell whom a write wakes, call ``woken(key, "")``.
+        Call ``woken("", "")`` once as soon as the subscription is active. After that, call ``woken(key,
+        document.wake)`` for every write whose ``wake`` is not empty, or ``woken(key, "")`` if the store cannot deliver
+        the payload. It is safe to lose notifications.
+
+        tenure calls this on a dedicated thread, and only if ``open`` returned ``wakes="push"``.
         """
-        raise UsageError(f"{type(self).__name__} cannot listen", 'promise wakes="poll"')
+        raise UsageError(
+            f"{type(self).__name__} does not support notifications",
+            'implement listen(), or return wakes="poll" from open()',
+        )
 
     def clear(self, timeout: float) -> None:
-        """Delete all that this namespace holds. Nobody uses it any more. Extend this if you keep more than the documents."""
+        """Delete everything in the namespace, which is no longer in use.
+
+        Extend this method if the adapter stores anything besides the documents.
+        """
         found, cursor = self.scan("", None, timeout)
         while cursor is not None:
             more, cursor = self.scan("", cursor, timeout)
@@ -223,9 +265,15 @@ class Store(ABC):
             self.swap(key, seen.version, None, timeout)
 
     def setup(self) -> str:
-        """Return what an administrator must apply if the account may not create it, such as SQL. ``tenure init --print`` shows it."""
+        """Return the setup commands, such as SQL, for an administrator to run if tenure's account lacks the privileges.
+
+        ``tenure init --print`` prints them.
+        """
         return ""
 
     @abstractmethod
     def close(self) -> None:
-        """Close all connections, and let ``listen`` return within a second. Do not wait for calls that are under way. Idempotent."""
+        """Close all connections, and make ``listen`` return within a second.
+
+        This must be idempotent, and must not wait for calls that are in flight.
+        """

@@ -1,4 +1,4 @@
-"""Runs one rule: carries out what it yields, and starts it again after a request that got no answer."""
+"""Drives a rule generator: performs the requests that it yields, and restarts it when a request fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.stores.rules.contention import PRIORITY
 from tenure.stores.rules.requests import (
     Admit,
     DescribeEpoch,
-    Passenger,
+    QueuedEdit,
     Request,
     Rule,
     Sleep,
@@ -23,27 +23,27 @@ from tenure.stores.rules.requests import (
     Together,
     Turn,
 )
-from tenure.stores.runner import NO_ANSWER, RETRY_MAX_S, StoreLoop
+from tenure.stores.runner import RETRY_MAX_S, TIMED_OUT, StoreLoop
 from tenure.stores.sender import PendingRequest
 from tenure.stores.store import Read, Swap
 
 logger = logging.getLogger(__name__)
 
 RETRY_MIN_S: Final = 0.02
-# The provider's own timeout should come first, because its error says more.
+# Extra time that lets the adapter's own timeout fire first, because its error message is more informative.
 LATE_S: Final = 0.05
 PATIENCE_S: Final = 1.0
-# A call that times out is not an outage if the store was answering this recently.
+# A timeout is not reported as an outage if the store has responded within this many seconds.
 SERVING_S: Final = 2.0
 
 T = TypeVar("T")
 
 
-class Line:
-    """The tasks that wait for something, in order. The first ``width`` of them have it.
+class WaitQueue:
+    """A queue of tasks that works like a semaphore: the first ``width`` tasks may proceed.
 
     Attributes:
-        moved_at: when the first task last changed, or got an answer.
+        moved_at: when the queue last made progress, because its first task changed or received a response.
     """
 
     __slots__ = ("key", "moved_at", "tasks", "width")
@@ -67,44 +67,45 @@ def _keeps_turn(request: Request, key: str) -> bool:
 
 
 class Task(Awaited, Generic[T]):
-    """A call that runs a rule.
+    """A ``Call`` that runs a rule generator, and retries it until it finishes or times out.
 
     Args:
-        about: the operation and its name, for errors.
-        rule: makes the rule. It gets this task.
-        timeout_s: for the whole call, and for each request.
-        waits: the call may wait for long, so it ends when the coordinator closes.
+        about: a description of the operation, for error messages.
+        rule: a function that takes this task and returns a new generator.
+        timeout_s: the timeout for the whole call, and for each request.
+        waits: whether the call may block for a long time, in which case closing the coordinator cancels it.
 
     Attributes:
-        until: when the call fails. Its rule may move this.
-        unsure: a swap got no answer.
-        wanted: whether to start the rule again.
-        ended: called once when the rule runs no more, with the error if there is one, before the caller gets it.
-        undo: takes back a value that the caller has not received.
-        instead: the value for a caller whose call got no answer. None: it gets the error.
-        background: closing does not wait for it.
-        urgent: it goes before the tasks that wait for a turn or a connection, and may use the reserved connection.
-        retrying: its last swap was refused, so its requests go near the front of the queue.
-        patience_s: how long it waits behind one other task before it assumes that this one hangs.
-        ends_quietly: a caller that gives up gets None.
-        retry_max_s: the longest pause before the rule starts again.
+        until: the deadline of the call. The rule may extend it.
+        unsure: whether a swap was sent without a response being received.
+        wanted: a callback that returns whether a failed rule should still be retried.
+        ended: a callback that receives the error, or None, when the task finishes. It runs before the result is
+            delivered.
+        undo: a callback that reverts a result which could not be delivered.
+        instead: the value to return if the call times out. If it is None, the call raises an error.
+        background: if True, closing the coordinator does not wait for this task.
+        urgent: if True, the task goes ahead of other queued tasks, and may use the reserved connection.
+        retrying: whether the last swap was rejected, which moves the task's requests toward the front of the queue.
+        patience_s: how long the task waits behind another task before assuming that the other one is stuck.
+        ends_quietly: if True, cancelling the call makes it return None.
+        retry_max_s: the maximum backoff between retries.
     """
 
-    unsure = background = urgent = retrying = ends_quietly = False
+    outcome_unknown = background = urgent = retrying = ends_quietly = False
     wanted: Callable[[], bool] | None = None
     ended: Callable[[BaseException | None], object] | None = None
     undo: Callable[[T], object] | None = None
-    instead: T | None = None
+    timeout_result: T | None = None
     patience_s = PATIENCE_S
     retry_max_s = RETRY_MAX_S
 
     _rule: Rule[T] | None = None
     _request: Request | None = None
-    _jobs: Sequence[PendingRequest] = ()
+    _pending: Sequence[PendingRequest] = ()
     _timer: Timer | None = None
     _retry_s = RETRY_MIN_S
-    _turn: Line | None = None
-    _admissions: tuple[Line, ...] = ()
+    _turn: WaitQueue | None = None
+    _admissions: tuple[WaitQueue, ...] = ()
     _listens: tuple[str, str] | None = None
     _woken = _over = _given_up = False
     _value: T | None = None
@@ -121,7 +122,7 @@ class Task(Awaited, Generic[T]):
         self.timeout_s = timeout_s
         self.until = self._began + timeout_s
 
-    # As a ``Call``.
+    # The ``Call`` interface.
 
     def begin(self) -> None:
         loop = self._loop
@@ -143,7 +144,7 @@ class Task(Awaited, Generic[T]):
             self.undo(value)
 
     def close(self) -> None:
-        """End the call. A swap that is in flight is awaited first, so that what follows can undo it."""
+        """Cancel the call. If a swap is in flight, wait for its result first, so that the cleanup can undo it."""
         self._given_up = True
         if not self._swapping():
             self._end(None, closing_error(self._about, applied_unknown=self._in_doubt()))
@@ -151,10 +152,12 @@ class Task(Awaited, Generic[T]):
     def on_stopped(self) -> None:
         self.finish(None, closing_error(self._about, applied_unknown=self._in_doubt()))
 
-    # For its rule and its loop.
+    # Methods used by the rule and the loop.
 
     def listen(self, key: str, waiter: str) -> None:
-        """From now on, a write of ``key`` that wakes ``waiter`` ends this task's pause, or its next one."""
+        """Subscribe to notifications for ``waiter`` on ``key``. A notification ends the task's current or
+        next sleep.
+        """
         self._stop_listening()
         self._listens = (key, waiter)
         self._loop.waiting.setdefault(key, {})[waiter] = self.wake
@@ -164,22 +167,22 @@ class Task(Awaited, Generic[T]):
         if isinstance(self._request, Sleep) and self._rule is not None:
             self._resume(None)
 
-    def delivered(self, job: PendingRequest, answer: Any) -> None:
-        """The store has answered one of this task's requests, or has raised ``answer``."""
+    def delivered(self, pending: PendingRequest, answer: Any) -> None:
+        """Handle the response to one of this task's requests. ``answer`` is an exception if the request failed."""
         if isinstance(answer, CoordinationError):
-            job.sent = answer.applied == "unknown"
+            pending.sent = answer.applied == "unknown"
             self._failed(answer)
             return
         self._retry_s = RETRY_MIN_S
-        if isinstance(job.request, Swap) and job is self._jobs[0]:
+        if isinstance(pending.request, Swap) and pending is self._pending[0]:
             self.retrying = not answer[0]
         if self._turn is not None:
             self._turn.moved_at = self._loop.clock()
         if isinstance(self._request, Together):
-            self._answers[job] = answer
-            if len(self._answers) < len(self._jobs):
+            self._answers[pending] = answer
+            if len(self._answers) < len(self._pending):
                 return
-            answer = [self._answers.pop(each) for each in self._jobs]
+            answer = [self._answers.pop(each) for each in self._pending]
         self._resume(answer)
 
     # Running the rule.
@@ -215,7 +218,7 @@ class Task(Awaited, Generic[T]):
                 return
 
     def _submit(self, request: Request) -> bool:
-        """Returns False if the rule can continue immediately."""
+        """Start a request, and return whether the rule has to wait for it."""
         loop = self._loop
         if self._turn is not None and not _keeps_turn(request, self._turn.key):
             self._leave_turn()
@@ -234,28 +237,28 @@ class Task(Awaited, Generic[T]):
             self._turn = self._turn or self._enter(request.key, 1, now)
             if self._turn.admits(self):
                 return False
-            if request.passenger is not None:
-                request.passenger.on_done = lambda: loop.post(self._check_passenger, request.passenger)
+            if request.queued_edit is not None:
+                request.queued_edit.on_done = lambda: loop.post(self._check_queued_edit, request.queued_edit)
             self._request, self._timer = request, loop.call_later(min(left_s, self.patience_s), self._check_turn)
             return True
         if isinstance(request, Admit):
-            if all(line.key != request.key for line in self._admissions):
+            if all(queue.key != request.key for queue in self._admissions):
                 self._admissions += (self._enter(request.key, request.limit, now),)
-            if loop.lines[request.key].admits(self):
+            if loop.wait_queues[request.key].admits(self):
                 return False
         self._request, self._timer = request, loop.call_later(left_s + LATE_S, self._failed, None)
         if not isinstance(request, Admit):
             requests: Sequence[StoreRequest] = request.requests if isinstance(request, Together) else (request,)
-            self._jobs = [PendingRequest(self, each, now + left_s) for each in requests]
-            loop.sender.add(*self._jobs)
+            self._pending = [PendingRequest(self, each, now + left_s) for each in requests]
+            loop.sender.add(*self._pending)
         return True
 
     def _swapping(self) -> bool:
-        return any(job.sent and isinstance(job.request, Swap) for job in self._jobs)
+        return any(pending.sent and isinstance(pending.request, Swap) for pending in self._pending)
 
     def _failed(self, error: CoordinationError | None) -> None:
-        """``error`` is None if nothing came back in time."""
-        self.unsure |= self._swapping()
+        """Retry or fail after a request has failed. ``error`` is None if the request timed out."""
+        self.outcome_unknown |= self._swapping()
         self._clear()
         self._drop_rule()
         loop = self._loop
@@ -271,40 +274,41 @@ class Task(Awaited, Generic[T]):
             self._request, self._timer = Sleep(pause_s), loop.call_later(pause_s, self._resume, None)
 
     def _time_out(self, cause: CoordinationError | None) -> None:
-        if self.instead is not None:
-            self._end(self.instead, None)
+        if self.timeout_result is not None:
+            self._end(self.timeout_result, None)
             return
         loop = self._loop
         recently = max(self._began, loop.clock() - min(SERVING_S, self.timeout_s / 2))
         if cause is not None and cause.answered:
             answered, reason, hint = True, cause.detail, cause.hint or "try again"
         elif answered := loop.serving_since(recently):
-            reason, hint = "the store is busy, or too many callers change this key", "try again, or raise the timeout"
+            reason = "the store is busy, or too many clients are writing to this key"
+            hint = "try again, or increase the timeout"
         else:
-            reason = loop.error() or (NO_ANSWER if cause is None else cause.detail)
-            hint = "check that the store is running and can be reached"
+            reason = loop.error() or (TIMED_OUT if cause is None else cause.detail)
+            hint = "check that the store is running and reachable"
         detail = f"{self._about}: {loop.target.shown}: {reason}"
         error = (
-            Indeterminate(detail, f"it may have happened; {hint}")
+            Indeterminate(detail, f"the operation may have been applied; {hint}")
             if self._in_doubt()
-            else Unavailable(detail, f"it did not happen; {hint}")
+            else Unavailable(detail, f"the operation was not applied; {hint}")
         )
         error.answered = answered
         self._end(None, error)
 
     def _in_doubt(self) -> bool:
-        """Whether something that this task asked for may have been written without its knowledge."""
-        passenger = self._passenger()
-        return self.unsure or self._swapping() or (passenger is not None and passenger.unanswered > 0)
+        """Return whether one of this task's writes may have been applied without being acknowledged."""
+        queued_edit = self._queued_edit()
+        return self.outcome_unknown or self._swapping() or (queued_edit is not None and queued_edit.unanswered > 0)
 
     def _clear(self) -> None:
-        if (passenger := self._passenger()) is not None:
-            self.unsure |= passenger.unanswered > 0
-            passenger.on_done = None
+        if (queued_edit := self._queued_edit()) is not None:
+            self.outcome_unknown |= queued_edit.unanswered > 0
+            queued_edit.on_done = None
         self._request = None
-        for job in self._jobs:
-            job.dropped = True
-        self._jobs = ()
+        for pending in self._pending:
+            pending.dropped = True
+        self._pending = ()
         self._answers.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -312,74 +316,81 @@ class Task(Awaited, Generic[T]):
 
     # Waiting for other tasks.
 
-    def _enter(self, key: str, width: int, now: float) -> Line:
-        line: Line | None = self._loop.lines.get(key)
-        if line is None:
-            line = self._loop.lines[key] = Line(key, width, now)
+    def _enter(self, key: str, width: int, now: float) -> WaitQueue:
+        queue: WaitQueue | None = self._loop.wait_queues.get(key)
+        if queue is None:
+            queue = self._loop.wait_queues[key] = WaitQueue(key, width, now)
         if self.urgent:
-            behind = (place for place, task in enumerate(line.tasks) if place and not task.urgent)
-            line.tasks.insert(next(behind, len(line.tasks)), self)
+            behind = (place for place, task in enumerate(queue.tasks) if place and not task.urgent)
+            queue.tasks.insert(next(behind, len(queue.tasks)), self)
         else:
-            line.tasks.append(self)
-        return line
+            queue.tasks.append(self)
+        return queue
 
-    def _leave(self, line: Line) -> None:
-        if line.tasks[0] is self:
-            line.moved_at = self._loop.clock()
-        line.tasks.remove(self)
-        if not line.tasks:
-            del self._loop.lines[line.key]
-        elif len(line.tasks) >= line.width:
-            self._loop.post(line.tasks[line.width - 1]._check_line, line)
+    def _leave(self, queue: WaitQueue) -> None:
+        if queue.tasks[0] is self:
+            queue.moved_at = self._loop.clock()
+        queue.tasks.remove(self)
+        if not queue.tasks:
+            del self._loop.wait_queues[queue.key]
+        elif len(queue.tasks) >= queue.width:
+            self._loop.post(queue.tasks[queue.width - 1]._check_queue, queue)
 
-    def _check_line(self, line: Line) -> None:
+    def _check_queue(self, queue: WaitQueue) -> None:
         request = self._request
-        if not isinstance(request, (Turn, Admit)) or self._loop.lines[request.key] is not line or not line.admits(self):
+        if (
+            not isinstance(request, (Turn, Admit))
+            or self._loop.wait_queues[request.key] is not queue
+            or not queue.admits(self)
+        ):
             return
-        if self._check_passenger(self._passenger()):
+        if self._check_queued_edit(self._queued_edit()):
             return
         if self._loop.clock() >= self.until:
             self._time_out(None)
         else:
             self._resume(None)
 
-    def _passenger(self) -> Passenger | None:
-        return self._request.passenger if isinstance(self._request, Turn) else None
+    def _queued_edit(self) -> QueuedEdit | None:
+        return self._request.queued_edit if isinstance(self._request, Turn) else None
 
-    def _check_passenger(self, passenger: Passenger | None) -> bool:
-        if passenger is None or not passenger.done or passenger is not self._passenger():
+    def _check_queued_edit(self, queued_edit: QueuedEdit | None) -> bool:
+        if queued_edit is None or not queued_edit.done or queued_edit is not self._queued_edit():
             return False
         self._leave_turn()
         self._resume(None)
         return True
 
     def _check_turn(self) -> None:
-        """Overtake a task that has had the turn for too long, so that a request without an answer holds up nobody else."""
-        line, now = self._turn, self._loop.clock()
-        assert line is not None
-        if self._check_passenger(self._passenger()):
+        """Overtake the task ahead if it has been stuck for too long, so that one hanging request does not block the
+        key.
+        """
+        queue, now = self._turn, self._loop.clock()
+        assert queue is not None
+        if self._check_queued_edit(self._queued_edit()):
             return
-        wait_s = min(line.moved_at + max(self.patience_s, 2 * self._loop.sender.round_trip_s), self.until) - now
-        if not self.urgent and any(task.urgent for task in itertools.islice(line.tasks, 2)):
-            # It would take a renewal with it, away from the reserved connection.
+        wait_s = min(queue.moved_at + max(self.patience_s, 2 * self._loop.sender.round_trip_s), self.until) - now
+        if not self.urgent and any(task.urgent for task in itertools.islice(queue.tasks, 2)):
+            # Do not overtake a renewal. It would be combined into this task's swap, which cannot use the reserved
+            # connection.
             wait_s = min(self.patience_s, self.until - now)
-        if wait_s > 0 and not line.admits(self):
+        if wait_s > 0 and not queue.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
         elif now >= self.until:
             self._time_out(None)
         else:
-            line.tasks.remove(self)
-            if line.tasks and not isinstance(line.tasks[0]._request, Turn):
-                # It continues without the turn.
-                line.tasks.popleft()._turn = None
-            line.tasks.appendleft(self)
-            line.moved_at = now
+            queue.tasks.remove(self)
+            if queue.tasks and not isinstance(queue.tasks[0]._request, Turn):
+                # The overtaken task keeps running, but loses its place in the queue.
+                queue.tasks.popleft()._turn = None
+            queue.tasks.appendleft(self)
+            queue.moved_at = now
             self._resume(None)
 
     def _leave_turn(self) -> None:
-        line, self._turn = self._turn, None
-        if line is not None:
-            self._leave(line)
+        queue, self._turn = self._turn, None
+        if queue is not None:
+            self._leave(queue)
 
     def _stop_listening(self) -> None:
         if self._listens is not None:
@@ -388,7 +399,7 @@ class Task(Awaited, Generic[T]):
             if not self._loop.waiting[key]:
                 del self._loop.waiting[key]
 
-    # The end.
+    # Finishing.
 
     def _drop_rule(self) -> None:
         rule, self._rule = self._rule, None
@@ -406,8 +417,8 @@ class Task(Awaited, Generic[T]):
         self._clear()
         self._drop_rule()
         self._stop_listening()
-        for line in self._admissions:
-            self._leave(line)
+        for queue in self._admissions:
+            self._leave(queue)
         self._loop.tasks.pop(self, None)
         self._loop.open_calls.pop(self, None)
         if self.ended is not None:

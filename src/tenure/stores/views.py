@@ -1,4 +1,4 @@
-"""What people see of a store: states, listings, history and watches. Watches poll, and compare documents."""
+"""Lease states, listings, history and watches on a store. Watches work by polling and comparing documents."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ WAITING_LISTED: Final = 5
 
 
 class Position(int):
-    """Where a watch stands: the largest number that it has seen, and that of each name. A plain number says too little to resume."""
+    """A watch cursor: the highest event number seen overall, with the highest number for each name attached.
+
+    Events are only ordered within a name, so a plain integer is not enough to resume a watch without a gap.
+    """
 
     names: dict[str, int]
     epoch: str | None
@@ -39,7 +42,7 @@ def _utc(seconds: float) -> datetime:
 
 
 class Views:
-    """Rules that read."""
+    """The rules for queries and watches."""
 
     def __init__(self, rules: LeaseRules) -> None:
         self._rules = rules
@@ -47,13 +50,15 @@ class Views:
         self._damaged: set[str] = set()
 
     def body(self, name: str) -> Rule[NameBody]:
-        """A name's document, without what is over."""
+        """Read a name's document, leaving out expired holders and candidates."""
         body = yield from self._documents.get(NameBody, NAMES + name)
-        self._rules.names.tidy(body)
+        self._rules.names.prune(body)
         return body
 
     def _page(self, kind: type[B], prefix: str, cursor: object | None) -> Rule[tuple[dict[str, B], object | None]]:
-        """Some documents by name or key. One that cannot be read is logged once, and skipped."""
+        """Return one page of documents, by lease name or record key. Unreadable documents are logged once
+        and skipped.
+        """
         folder = NAMES if kind is NameBody else RECORDS
         found, cursor = yield from self._documents.scan(folder + prefix, cursor)
         bodies = {}
@@ -81,9 +86,10 @@ class Views:
         now, waiting = documents.time_in(body), tuple(each.node for each in body.waiters[:WAITING_LISTED])
         return [
             LeaseInfo(
-                name, each.slot, each.token, each.node, max(0.0, min(documents.left(each.stamp), each.stamp.store - now)),
-                now - each.since, each.lease_time, each.max_leaders, 0, each.revoked, read_metadata(each.metadata.encode()),
-                len(body.waiters), waiting,
+                name, each.slot, each.token, each.node,
+                max(0.0, min(documents.left(each.stamp), each.stamp.store - now)),
+                now - each.since, each.lease_time, each.max_leaders, 0, each.revoked,
+                read_metadata(each.metadata.encode()), len(body.waiters), waiting,
             )
             for each in sorted(body.holders, key=lambda each: each.slot)
             if not each.ended
@@ -104,11 +110,13 @@ class Views:
     def leases(self, prefix: str, task: Task[Any]) -> Rule[tuple[list[LeaseInfo], None]]:
         bodies = yield from self._all(task, NameBody, prefix)
         for body in bodies.values():
-            self._rules.names.tidy(body)
+            self._rules.names.prune(body)
         return [info for name in sorted(bodies) for info in self._infos(name, bodies[name])], None
 
     def records(self, prefix: str, cursor: Any) -> Rule[tuple[list[tuple[str, Record]], Any]]:
-        """The cursor also has the keys that were listed, since a scan may bring one twice."""
+        """Return one page of records. The cursor tracks the keys already listed, because a scan may return
+        a key twice.
+        """
         after, listed = cursor or (None, set[str]())
         bodies, after = yield from self._page(RecordBody, prefix, after)
         found = [(key, record) for key, body in bodies.items() if key not in listed and (record := record_in(body))]
@@ -137,8 +145,8 @@ class Views:
         for info in self._infos(name, body):
             until = _utc(now + info.expires_in) if info.revoked else None
             periods[info.token] = LeasePeriod(
-                name, info.slot, info.token, info.node_id, info.worker_version, _utc(since[info.token]), until, info.age, False,
-                "revoked" if info.revoked else "", "marked" if info.revoked else "",
+                name, info.slot, info.token, info.node_id, info.worker_version, _utc(since[info.token]), until,
+                info.age, False, "revoked" if info.revoked else "", "marked" if info.revoked else "",
             )  # fmt: skip
         return [periods[token] for token in sorted(periods, reverse=True)]
 
@@ -156,19 +164,22 @@ class Views:
     def events(
         self, prefix: str, after: int, extended: bool, every_s: float, task: Task[Any]
     ) -> Rule[tuple[list[LeaseEvent | WatchGap], int]]:
-        """Look for events, and pause if there are none. They are in order for each name, and sorted by the store's clock between names."""
+        """Poll for new events, and sleep if there are none.
+
+        The events of each name are in order. Events of different names are sorted by the store's clock.
+        """
         task.until = float("inf")
         yield from self._documents.read(ROOT)
         bodies = yield from self._all(task, NameBody, prefix)
         for name, body in bodies.items():
             if any(self._documents.left(each.stamp) <= 0 for each in body.holders):
-                bodies[name] = yield from self._rules.names.tidied(name)
+                bodies[name] = yield from self._rules.names.pruned(name)
         now = self._position(bodies, after)
         if not isinstance(after, Position) or after.epoch != now.epoch or now.taken_at - after.taken_at > IDLE_S / 2:
             return [WatchGap(int(after), int(now))], now
         if any(body.dropped_event > after.names.get(name, 0) for name, body in bodies.items()):
             return [WatchGap(int(after), int(now))], now
-        told = [
+        new_events = [
             LeaseEvent(
                 each.number, each.kind, name, each.slot, each.token, each.node, each.reason, each.at,
                 _utc(each.at), each.worker_version,
@@ -178,14 +189,14 @@ class Views:
             for each in events(body)
             if each.number > after.names.get(name, 0) and (extended or each.kind != "extended")
         ]  # fmt: skip
-        if not told:
+        if not new_events:
             yield Sleep(every_s)
-        return [*sorted(told, key=lambda event: event.sequence)], now
+        return [*sorted(new_events, key=lambda event: event.sequence)], now
 
     def changes(
         self, prefix: str, known: dict[str, int], pause_s: float, task: Task[Any]
     ) -> Rule[list[tuple[str, Record | None]]]:
-        """After a pause, return the records that differ from the versions in ``known``."""
+        """Sleep for ``pause_s``, then return the records whose versions differ from those in ``known``."""
         task.until = float("inf")
         yield Sleep(pause_s)
         bodies = yield from self._all(task, RecordBody, prefix)
@@ -195,17 +206,17 @@ class Views:
 
 
 class StoreRecordFeed:
-    """The position of a watch of records: the version of each. ``look`` makes the call for ``Views.changes``."""
+    """Tracks the record versions that a watch has delivered. ``poll`` creates the task that runs ``Views.changes``."""
 
-    def __init__(self, look: Callable[[dict[str, int], float], Task[Any]], every_s: float) -> None:
-        self._look = look
+    def __init__(self, poll: Callable[[dict[str, int], float], Task[Any]], every_s: float) -> None:
+        self._poll = poll
         self._every_s = every_s
         self._pause_s = 0.0
         self._known: dict[str, int] = {}
         self._page: deque[tuple[str, Record | None]] = deque()
 
     def next_call(self) -> Task[Any]:
-        return self._look(dict(self._known), self._pause_s)
+        return self._poll(dict(self._known), self._pause_s)
 
     def store(self, page: list[tuple[str, Record | None]]) -> None:
         self._page, self._pause_s = deque(page), self._every_s

@@ -1,4 +1,7 @@
-"""Frees the names of a process that has died, when another process of its machine sees that. ``docs/guarantees.md`` has the rule."""
+"""Releases a dead process's leases as soon as another process on the same machine notices its death.
+
+The process that notices is called the witness. ``docs/guarantees.md`` explains when this is safe.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,12 @@ from tenure.stores.rules.requests import Rule
 
 logger = logging.getLogger(__name__)
 
-# If the store cannot be reached for so long, the leases expire by themselves.
+# How long a witness keeps trying to reach the store. After that, the leases are left to expire.
 REPORT_S: Final = 60.0
 
 
-def free_names(rules: LeaseRules, client: str) -> Rule[None]:
-    """Release every lease of a dead client. No index leads to them, so this scans the names once."""
+def release_dead_leases(rules: LeaseRules, client: str) -> Rule[None]:
+    """Release all leases of a dead client. This scans every name, because leases are not indexed by client."""
     cursor, leases, wanted = None, 0, client.encode()
     while True:
         page, cursor = yield from rules.documents.scan(NAMES, cursor)
@@ -40,7 +43,10 @@ def free_names(rules: LeaseRules, client: str) -> Rule[None]:
 
 
 class StoreWitness(LoopListener):
-    """Meets the other processes of this machine that use the same store and namespace. Create it on any thread."""
+    """Monitors the other processes on this machine that use the same store and namespace.
+
+    It can be created on any thread.
+    """
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding
@@ -49,7 +55,7 @@ class StoreWitness(LoopListener):
         self._threads = ThreadPool("tenure-witness", 1)
         self._neighbours: Neighbours | None = None
         holding.client, holding.on_first_use = self._id.hex(), self._register
-        loop.post(self._meet)
+        loop.post(self._start_monitoring)
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> object:
         return self._loop.call_later(delay_s, fn, *args)
@@ -71,14 +77,14 @@ class StoreWitness(LoopListener):
     def stopping(self) -> None:
         if self._neighbours is not None:
             if not self._holding.unreleased:
-                # This spares the others a scan when the process exits.
+                # With no leases to release, unregistering saves the other processes a scan when this one exits.
                 self._neighbours.unregister(self._id)
             self._neighbours.close()
         self._threads.close(0.0)
 
-    def _meet(self) -> None:
+    def _start_monitoring(self) -> None:
         if not self._loop.stopped:
-            # The witness searches its own store, so only the users of one store may meet.
+            # A witness can only release leases in its own store, so processes are grouped by store and namespace.
             place = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
             self._neighbours = Neighbours(self, f"tenure-{place}", self._died)
 
@@ -89,5 +95,6 @@ class StoreWitness(LoopListener):
     def _died(self, clients: list[bytes]) -> None:
         holding = self._holding
         for client in clients:
-            rule = functools.partial(lambda client, _: free_names(holding.rules, client), client.hex())
-            holding.spawn("free the names of a dead process", rule, self._loop.clock() + REPORT_S).background = True
+            rule = functools.partial(lambda client, _: release_dead_leases(holding.rules, client), client.hex())
+            task = holding.spawn("release the leases of a dead process", rule, self._loop.clock() + REPORT_S)
+            task.background = True

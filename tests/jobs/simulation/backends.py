@@ -60,14 +60,16 @@ class _Loop(StoreLoop):
     process: Process
     server: SimulatedStore
 
-    def carry(self, jobs: list[PendingRequest]) -> None:
+    def dispatch(self, jobs: list[PendingRequest]) -> None:
         def finish(answers: list[Any]) -> None:
             if not timeout.cancelled:
                 timeout.cancel()
                 self.finished(jobs, answers)
 
         left_s = max(job.until for job in jobs) - self.clock()
-        timeout = self.process.call_later(left_s, finish, [Indeterminate("no answer in time")] * len(jobs))
+        timeout = self.process.call_later(
+            left_s, finish, [Indeterminate("timed out waiting for a response")] * len(jobs)
+        )
         self.server.send(self.process, [job.request for job in jobs], finish)
 
     def listen(self) -> None:
@@ -99,7 +101,7 @@ class SimulatedStore:
         loop = _Loop(process, replace(lookup.find("memory:"), grace_s=GRACE_S))
         loop.process, loop.server, loop.sender._batches = process, self, self._batches
         loop.store.scans_in_order, loop.store.durability = self._in_order, "flushed"
-        loop.promised(Promises("simulation", loss="noticed", wakes="push" if self.notifies else "poll"))
+        loop.update_promises(Promises("simulation", loss="noticed", wakes="push" if self.notifies else "poll"))
         self._loops.append(loop)
         backend = StoreBackend(loop.target, TIMEOUT_S, loop=loop)
         backend.node_id = process.name.encode()
@@ -134,7 +136,7 @@ class SimulatedStore:
         last_write = max((row.written for row in self._rows.values()), default=None)
         self._info = EpochInfo(f"epoch {self._timeline.now}", began, last_write, "database", timeline)
         for loop in self._loops if self.notifies else ():
-            loop.process.call_later(self._down_until - self._timeline.now + 0.5, loop.heard, "", "")
+            loop.process.call_later(self._down_until - self._timeline.now + 0.5, loop.on_notification, "", "")
 
     # Requests.
 
@@ -194,7 +196,7 @@ class SimulatedStore:
                     and now >= listener.cut_off_until
                     and not network.loses(listener)
                 ):
-                    listener.call_later(network.delay_s(listener), loop.heard, key, new.wake)
+                    listener.call_later(network.delay_s(listener), loop.on_notification, key, new.wake)
         return True, self._seen(key)
 
 
@@ -247,17 +249,17 @@ class _Link:
         self._network, self._client, self._ends = network, client, (near, far)
         self._free_at = {near: 0.0, far: 0.0}
         self._broken = False
-        near.on_data, far.on_data = self._from_client, lambda data: self._carry(near, data)
+        near.on_data, far.on_data = self._from_client, lambda data: self._dispatch(near, data)
         near.on_closed = far.on_closed = lambda reason: self.reset()
         if network.random.random() < 0.7:
             # Otherwise the whole machine dies, and the node is not told.
             client.on_death.append(self.reset)
 
     def _from_client(self, data: bytes) -> None:
-        self._carry(self._ends[1], data)
+        self._dispatch(self._ends[1], data)
         self._network.on_write(self._client)
 
-    def _carry(self, end: Connection, data: bytes) -> None:
+    def _dispatch(self, end: Connection, data: bytes) -> None:
         if self._network.loses(self._client):
             self.reset()
         elif not self._broken:

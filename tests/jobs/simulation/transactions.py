@@ -19,7 +19,7 @@ from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.transactions.databases import Database, Rows
 from tenure.stores import Document
-from tenure.stores.rules.requests import AskOutbox
+from tenure.stores.rules.requests import OutboxCall
 from tests.jobs.simulation.backends import Network, SimulatedStore, _Change, _Row
 from tests.jobs.simulation.observer import Observer
 from tests.jobs.simulation.processes import Process, Timeline
@@ -115,7 +115,7 @@ class OutboxStore(SimulatedStore):
         return backend
 
     def _execute(self, process: Process, request: Any) -> Any:
-        return request.call(0.0) if isinstance(request, AskOutbox) else super()._execute(process, request)
+        return request.call(0.0) if isinstance(request, OutboxCall) else super()._execute(process, request)
 
     def lose_writes(self, last_s: float, down_s: float) -> list[str]:
         """A run is not forgotten if its row has come back. It is if its row has vanished."""
@@ -132,7 +132,7 @@ class OutboxStore(SimulatedStore):
         self._rows[key] = _Row(Document(key, value.encode(), holder=job), self.machine.wall())
         for loop in self._loops:
             if loop.listening and not loop.process.dead and not self._network.loses(loop.process):
-                loop.process.call_later(self._network.delay_s(loop.process), loop.heard, "r/", message)
+                loop.process.call_later(self._network.delay_s(loop.process), loop.on_notification, "r/", message)
 
     def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
         return "insert", job, value, message

@@ -1,1 +1,1 @@
-"""One module for each store. ``tenure.stores.lookup`` finds them by the scheme of a URL."""
+"""The built-in store adapters. ``tenure.stores.lookup`` selects one by URL scheme."""

@@ -1,4 +1,7 @@
-"""JSON over HTTP, for the stores that speak it. It uses urllib3: a pool, TLS and a timeout for each request, and no retry unless asked."""
+"""A JSON client for stores with an HTTP API.
+
+It uses urllib3, which provides connection pooling, TLS and per-request timeouts, and whose retries can be disabled.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,16 @@ from typing import Any, NamedTuple
 import urllib3
 
 from tenure.core.errors import Unavailable, UsageError
-from tenure.stores.connections import Connections, share
+from tenure.stores.connections import Connections, timeout_per_host
 
 
 class Reply(NamedTuple):
-    """``body``: the JSON object or list, or else ``{"message": text}``. ``date``: the header."""
+    """An HTTP response.
+
+    Attributes:
+        body: the decoded JSON object or list, or ``{"message": text}`` if the response is not JSON.
+        date: the ``Date`` header.
+    """
 
     status: int
     body: Any
@@ -26,21 +34,23 @@ class Reply(NamedTuple):
         """The server's clock, rounded down to a second."""
         if not self.date:
             raise UsageError(
-                "the reply has no Date header, which tenure needs as the store's clock", "let your proxy pass it on"
+                "the response has no Date header, which tenure needs in order to read the store's clock",
+                "configure your proxy to forward the header",
             )
         return parsedate_to_datetime(self.date).timestamp()
 
     def __str__(self) -> str:
-        return f"HTTP {self.status}: {str(self.body.get('message', self.body) if isinstance(self.body, dict) else self.body)[:300]}"
+        message = self.body.get("message", self.body) if isinstance(self.body, dict) else self.body
+        return f"HTTP {self.status}: {str(message)[:300]}"
 
 
 class HttpServers:
-    """Sends each request to one of several equal servers. After a failure, the next request goes to the next server.
+    """Sends requests to one of several equivalent servers, and switches to the next server after a failure.
 
     Args:
-        urls: the servers.
-        make_pool: returns a urllib3 pool. Each serves one request at a time, and so holds one connection, because
-            urllib3 cannot close only some of a pool's idle connections.
+        urls: the base URLs of the servers.
+        make_pool: a function that returns a urllib3 pool. Each pool is used for a single connection, because urllib3
+            cannot close only some of a pool's idle connections.
     """
 
     def __init__(self, urls: Sequence[str], make_pool: Callable[[], urllib3.PoolManager]) -> None:
@@ -48,8 +58,8 @@ class HttpServers:
         self._pools = Connections(lambda _: make_pool(), urllib3.PoolManager.clear)
         self._at = 0
 
-    def ask(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:
-        """Raises Unavailable if no connection could be opened."""
+    def request(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:
+        """Send a request. Raise ``Unavailable`` if a connection could not be opened."""
         at, failed = self._at, True
         try:
             with self._pools.lend(timeout) as pool:
@@ -58,7 +68,7 @@ class HttpServers:
                     self._urls[at] + path,
                     body=None if body is None else json.dumps(body).encode(),
                     headers={"Content-Type": "application/json", "User-Agent": "tenure", **headers},
-                    timeout=urllib3.Timeout(total=share(timeout, len(self._urls))),
+                    timeout=urllib3.Timeout(total=timeout_per_host(timeout, len(self._urls))),
                     retries=False,
                     redirect=False,
                 )
@@ -83,12 +93,14 @@ class HttpServers:
 def servers(
     hosts: str, port: int, tls: bool, authority: str | None, certificate: str | None, key: str | None
 ) -> HttpServers:
-    """``hosts``: ``HOST[:PORT]``, with commas between them. The last three arguments are files."""
+    """Create a client for ``hosts``, a comma-separated list of ``HOST[:PORT]``. The last three arguments are file
+    paths.
+    """
     if not tls and (authority or certificate or key):
-        raise UsageError("a certificate is given, but the URL does not ask for TLS", "add +https to its scheme")
+        raise UsageError("the URL specifies a certificate but does not enable TLS", "add +https to the URL scheme")
     addresses = [urllib3.util.parse_url(f"//{host}") for host in hosts.split(",")]
     if not all(each.host for each in addresses):
-        raise UsageError("the URL names no host", f"give one, such as 127.0.0.1:{port}")
+        raise UsageError("the URL has no host", f"add one, such as 127.0.0.1:{port}")
     urls = [f"{'https' if tls else 'http'}://{each.host}:{each.port or port}" for each in addresses]
     return HttpServers(urls, lambda: urllib3.PoolManager(1, ca_certs=authority, cert_file=certificate, key_file=key))
 

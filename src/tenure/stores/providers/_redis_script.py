@@ -1,22 +1,23 @@
-"""The Lua script through which the Redis provider reads and writes a namespace.
+"""The Lua script that the Redis adapter uses to read and write a namespace.
 
-A namespace is one sorted set in which every score is 0, so its members are ordered by their bytes. A document is the
-member ``KEY ID+VALUE``. A space sorts before every character of a key, so both one key and all keys with a prefix are
-ranges. Because there is only one Redis key, eviction and resharding take the whole namespace or nothing.
+A namespace is one sorted set in which every score is 0, so its members are ordered by their bytes. Each document is a
+member of the form ``KEY ID+VALUE``. A space sorts before every character that is valid in a key, so both a key lookup
+and a prefix scan are range queries. Because there is only one Redis key, eviction and resharding affect either the
+whole namespace or none of it.
 
-The member ``#epoch`` records the epoch, when it began, the server on which it was last used, the second of
-the last write, and that second as it was when the epoch began.
+The member ``#epoch`` records the epoch, its start time, the server on which it was last used, the time of the last
+write, and the time of the last write before the epoch started.
 
-``ARGV[1]`` is ``*`` without Sentinel. Otherwise it is Sentinel's configuration epoch, which rises with each failover,
-followed by the topology that the client has confirmed. ``ARGV[2]`` is the operation:
+``ARGV[1]`` is ``*`` without Sentinel. With Sentinel, it is the configuration epoch, which increases with each failover,
+followed by the replication topology that the client has verified. ``ARGV[2]`` is the operation:
 
-- ``many``: each further argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE ID+VALUE``.
-- ``scan``: the further arguments are the two bounds and the size of the page.
-- ``describe``: returns when the epoch began, and the second of the last write that survived, or 0.
-- ``settings``: returns the parts of ``INFO`` from which the warnings are derived.
+- ``many``: each remaining argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE ID+VALUE``.
+- ``scan``: the remaining arguments are the lower bound, the upper bound and the page size.
+- ``describe``: returns the start time of the epoch, and the time of the last surviving write, or 0.
+- ``settings``: returns the sections of ``INFO`` from which the warnings are derived.
 
-The reply is one string, which is the cheapest reply for a client to parse. Its parts are separated by NUL bytes, and
-the first one is ``EPOCH SECONDS MICROSECONDS``.
+The reply is a single string, because that is the fastest type for the client to parse. Its parts are separated by NUL
+bytes, and the first part is ``EPOCH SECONDS MICROSECONDS``.
 """
 
 from __future__ import annotations
@@ -121,5 +122,5 @@ elseif operation == 'settings' then
         .. redis.call('INFO', 'cluster')
 end
 return table.concat(reply, '\0')
-"""
+"""  # noqa: E501
 DIGEST: Final = hashlib.sha1(SCRIPT, usedforsecurity=False).hexdigest().encode()

@@ -1,4 +1,4 @@
-"""Reads a Redis URL, and finds the server that holds a namespace: a single server, a Cluster node or Sentinel's primary."""
+"""Parses Redis URLs and locates the primary for a namespace, on a single server, in a Cluster or through Sentinel."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from urllib.parse import urlsplit
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
-from tenure.stores.connections import share
+from tenure.stores.connections import timeout_per_host
 
 with extra("redis"):
     import redis
 
 PORT: Final = 6379
 SENTINEL_PORT: Final = 26379
-# These parameters configure redis-py's pool and its retries. tenure has its own pool, and must not repeat a write.
+# These parameters configure redis-py's pool and retries. They are ignored because tenure has its own pool and must not
+# retry writes.
 _IGNORED: Final = (
     "auto_close_connection_pool",
     "health_check_interval",
@@ -32,7 +33,7 @@ Address = tuple[str, int]
 
 
 class _Service(NamedTuple):
-    """What a Sentinel knows about a service. ``replicas`` omits those that are down."""
+    """A Sentinel's view of a service. ``replicas`` excludes those that are down."""
 
     primary: Address
     replicas: list[Address]
@@ -44,16 +45,16 @@ def _as_dict(fields: list[bytes]) -> dict[bytes, bytes]:
 
 
 def send(connection: Any, *words: bytes) -> None:
-    """Send one command. redis-py's own encoder is slower, because it accepts arguments of any type."""
+    """Send one command. This bypasses redis-py's encoder, which is slower because it accepts arguments of any type."""
     packed = b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
     connection.send_packed_command([b"*%d\r\n%b" % (len(words), packed)], check_health=False)
 
 
-def ask(connection: Any, timeout: float, *words: bytes) -> Any:
+def execute(connection: Any, timeout: float, *words: bytes) -> Any:
     """Send one command and return its reply."""
     send(connection, *words)
     if not connection.can_read(timeout):
-        raise TimeoutError("no answer in time")
+        raise TimeoutError("timed out waiting for a response")
     return connection.read_response()
 
 
@@ -62,19 +63,19 @@ def address_of(connection: Any) -> Address:
 
 
 def time_left(deadline: float) -> float:
-    """Return the seconds until ``deadline``, before something is sent. Raises Unavailable if it has passed."""
+    """Return the seconds until ``deadline``, or raise ``Unavailable`` if it has passed. Call this before sending."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise Unavailable("the primary was not found in time")
+        raise Unavailable("timed out while locating the Redis primary")
     return left
 
 
 class RedisServers:
-    """The servers of one URL.
+    """The Redis servers that a URL refers to.
 
     Attributes:
-        service: the name that the Sentinels know, or an empty string without Sentinel.
-        primary: where new connections go. None: the next connection must find that out.
+        service: the Sentinel service name, or an empty string if Sentinel is not used.
+        primary: the address for new connections, or None if it has to be looked up first.
     """
 
     def __init__(self, url: str) -> None:
@@ -86,7 +87,8 @@ class RedisServers:
             self.service, _, database = database.partition("/")
         if variant != ("sentinel" if self.service else "") or not (database or "0").isdecimal():
             raise UsageError(
-                "the URL cannot be read", "use redis://HOST:PORT/DB or redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB"
+                "cannot parse the Redis URL",
+                "use redis://HOST:PORT/DB or redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB",
             )
         self._seeds: list[Address] = [
             (each.hostname or "localhost", each.port or (SENTINEL_PORT if variant else PORT))
@@ -98,22 +100,24 @@ class RedisServers:
         given = {name: value for name, value in given.items() if name not in _IGNORED}
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
         if "ssl_cert_reqs" in given:
-            # Celery writes CERT_NONE where redis-py wants none.
+            # Celery URLs use "CERT_NONE", whereas redis-py expects "none".
             self._options["ssl_cert_reqs"] = given["ssl_cert_reqs"].lower().removeprefix("cert_")
         self._connection_class = self._options.pop("connection_class", redis.Connection)
         self._sentinel_password = self._options.pop("sentinel_password", None)
         try:
             self._connection_class(**self._options)
         except (TypeError, redis.RedisError) as error:
-            raise UsageError(f"the URL cannot be read: {error}", "its parameters are those of redis-py") from None
+            raise UsageError(
+                f"cannot parse the Redis URL: {error}", "use only parameters that redis-py accepts"
+            ) from None
         self.primary: Address | None = None
         self._last_known: _Service | None = None
 
     def connect(self, timeout: float) -> Any:
         """Open a connection to the primary. After a failure, the next call tries the next host of the URL."""
-        seed, each_s = self._seeds[0], share(timeout, len(self._seeds))
+        seed, each_s = self._seeds[0], timeout_per_host(timeout, len(self._seeds))
         try:
-            address = self.primary or (self._ask_sentinel(seed, each_s).primary if self.service else seed)
+            address = self.primary or (self._query_sentinel(seed, each_s).primary if self.service else seed)
             connection = self._dial(address, each_s)
         except Exception:
             self._skip(seed)
@@ -123,18 +127,18 @@ class RedisServers:
         return connection
 
     def remember(self, nodes: Iterable[Address]) -> None:
-        """Also try these nodes of the Cluster from now on. They replace those that were remembered before."""
+        """Add Cluster nodes to try when connecting, replacing any that were added earlier."""
         wanted = [*self._given, *nodes]
         self._seeds = list(dict.fromkeys([*(each for each in self._seeds if each in wanted), *wanted]))
 
-    def look_elsewhere(self) -> None:
+    def forget_primary(self) -> None:
         """Forget the primary, because it has turned out to be a replica."""
         self._skip(self._seeds[0])
         self.primary = None
 
     @contextlib.contextmanager
     def visit(self, address: Address, timeout: float, **options: object) -> Iterator[Any]:
-        """Open a connection for the duration of a block. Raises Unavailable if that fails."""
+        """Open a temporary connection to ``address``. Raise ``Unavailable`` if that fails."""
         try:
             connection = self._dial(address, timeout, **options)
         except _NO_ANSWER as error:
@@ -145,18 +149,19 @@ class RedisServers:
             connection.disconnect()
 
     def confirm(self, address: Address, topology: bytes, deadline: float) -> bytes | None:
-        """Return Sentinel's configuration epoch if ``address`` is still the primary. Otherwise set ``primary``.
+        """Return Sentinel's configuration epoch if ``address`` is still the primary. Otherwise update ``primary``.
 
-        After a planned failover the old primary accepts writes for about ten seconds, and Sentinels keep naming it for
-        a moment. But the promoted replica disconnects from it immediately, and remembers its replication id.
+        After a planned failover, the old primary accepts writes for about ten seconds, and the Sentinels briefly keep
+        reporting it as the primary. The failover can still be detected, because the promoted replica disconnects
+        immediately and remembers the old primary's replication id.
 
         Args:
             address: a server that reports itself as a primary.
-            topology: its replication id and its connected replicas, separated by spaces.
-            deadline: on the monotonic clock.
+            topology: that server's replication id and connected replicas, separated by spaces.
+            deadline: a time on the monotonic clock.
 
         Raises:
-            Unavailable: a replica has been promoted, but no Sentinel names it yet.
+            Unavailable: a replica has been promoted, but no Sentinel reports it as the primary yet.
         """
         replid, *connected = topology.split()
         replaced = False
@@ -172,23 +177,25 @@ class RedisServers:
         raise Unavailable(f"a failover of the service {self.service!r} is in progress")
 
     def _views(self, deadline: float) -> Iterator[_Service]:
-        """Yield the answer of each Sentinel that responds. The last answer stands in while all of them are down."""
+        """Yield the view of each Sentinel that responds, and finally the last known view in case all of
+        them are down.
+        """
         seeds = self._seeds
         for seed in seeds:
             with contextlib.suppress(Unavailable, *_NO_ANSWER):
-                yield self._ask_sentinel(seed, min(1.0, time_left(deadline) / (len(seeds) + 1)))
+                yield self._query_sentinel(seed, min(1.0, time_left(deadline) / (len(seeds) + 1)))
             self._skip(seed)
         if self._last_known is not None:
             yield self._last_known
 
-    def _ask_sentinel(self, sentinel: Address, timeout: float) -> _Service:
+    def _query_sentinel(self, sentinel: Address, timeout: float) -> _Service:
         name = self.service.encode()
         with self.visit(sentinel, timeout, db=0, username=None, password=self._sentinel_password) as connection:
-            primary = ask(connection, timeout, b"SENTINEL", b"get-master-addr-by-name", name)
+            primary = execute(connection, timeout, b"SENTINEL", b"get-master-addr-by-name", name)
             if not primary:
                 raise Unavailable(f"the Sentinel does not know the service {self.service!r}")
-            about = _as_dict(ask(connection, timeout, b"SENTINEL", b"master", name))
-            replicas = map(_as_dict, ask(connection, timeout, b"SENTINEL", b"replicas", name))
+            about = _as_dict(execute(connection, timeout, b"SENTINEL", b"master", name))
+            replicas = map(_as_dict, execute(connection, timeout, b"SENTINEL", b"replicas", name))
         self._last_known = service = _Service(
             (primary[0].decode(), int(primary[1])),
             [(each[b"ip"].decode(), int(each[b"port"])) for each in replicas if b"s_down" not in each[b"flags"]],
@@ -197,9 +204,11 @@ class RedisServers:
         return service
 
     def _was_promoted(self, replica: Address, replid: bytes, timeout: float) -> bool:
-        """Return whether ``replica`` has taken over from the primary with this replication id. A dead one has not."""
+        """Return whether ``replica`` has replaced the primary with this replication id, or False if it is
+        unreachable.
+        """
         with contextlib.suppress(Unavailable, AuthenticationError, *_NO_ANSWER), self.visit(replica, timeout) as other:
-            info = ask(other, timeout, b"INFO", b"replication")
+            info = execute(other, timeout, b"INFO", b"replication")
             return b"role:master" in info and b"master_replid2:" + replid in info
         return False
 

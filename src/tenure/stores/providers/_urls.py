@@ -1,4 +1,4 @@
-"""Reads the parts of a store's URL."""
+"""Splits a store URL into its components."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from tenure.core.errors import UsageError
 
 
 class Parts(NamedTuple):
-    """``scheme+variant://user:password@hosts/path?options``. All but ``hosts`` are decoded, and missing parts are empty."""
+    """The components of ``scheme+variant://user:password@hosts/path?options``.
+
+    All components except ``hosts`` are percent-decoded, and missing ones are empty.
+    """
 
     variant: str
     user: str
@@ -22,14 +25,16 @@ class Parts(NamedTuple):
         return "Parts(…)"
 
     def tls(self, variant: str) -> bool:
-        """Whether the scheme ends with this variant. Any other is refused, so that a typo does not switch TLS off."""
+        """Return whether the scheme has the suffix ``+variant``. Other suffixes are errors, so a typo cannot disable
+        TLS.
+        """
         if self.variant not in ("", variant):
-            raise UsageError(f"+{self.variant} is not known", f"give +{variant} for TLS")
+            raise UsageError(f"unknown URL scheme suffix +{self.variant}", f"use +{variant} to enable TLS")
         return bool(self.variant)
 
 
 def parts(url: str, *known: str) -> Parts:
-    """Unlike ``urlsplit``, this takes several hosts. Raises UsageError for a parameter that is not ``known``."""
+    """Split a URL that may list several hosts. Raise ``UsageError`` if it has a parameter that is not in ``known``."""
     base, _, query = url.partition("?")
     scheme, _, rest = base.partition(":")
     authority, _, path = rest.removeprefix("//").partition("/")
@@ -37,5 +42,5 @@ def parts(url: str, *known: str) -> Parts:
     user, _, password = credentials.partition(":")
     options = dict(parse_qsl(query))
     if unknown := sorted(options.keys() - known):
-        raise UsageError(f"the URL's parameter {unknown[0]} is not known", f"this store takes {', '.join(known)}")
+        raise UsageError(f"unknown URL parameter {unknown[0]}", f"this store accepts {', '.join(known)}")
     return Parts(scheme.partition("+")[2], unquote(user), unquote(password), hosts, unquote(path).strip("/"), options)

@@ -1,6 +1,6 @@
-"""Consul's key-value store: ``consul://HOST:8500/PREFIX`` or ``consul+https://``, with Consul's own environment variables.
+"""The adapter for Consul's key-value store: ``consul://HOST:8500/PREFIX``, or ``consul+https://`` for TLS.
 
-It uses the HTTP API, and no sessions.
+It uses the HTTP API and honors Consul's standard environment variables. It does not use Consul sessions.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def _seen(entry: Any, now: float | None) -> Seen:
 
 
 class ConsulStore(Store):
-    """See ``Store``."""
+    """Stores each document under one key in Consul's key-value store."""
 
     clock_step = 1.0
 
@@ -34,7 +34,9 @@ class ConsulStore(Store):
         super().__init__(url, namespace)
         found = parts(url, "token", "dc", *_FILES)
         if found.user or found.password:
-            raise UsageError("Consul takes no user or password", "give ?token=, or set CONSUL_HTTP_TOKEN")
+            raise UsageError(
+                "a Consul URL cannot contain a user or password", "add ?token= to the URL, or set CONSUL_HTTP_TOKEN"
+            )
         scheme, _, address = (found.hosts or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1").rpartition("://")
         tls = found.tls("https") or scheme == "https" or os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true")
         files = [
@@ -49,7 +51,8 @@ class ConsulStore(Store):
         self._token_has_worked = False
 
     def open(self, timeout: float) -> Promises:
-        # Some versions answer a forbidden read as if the key were absent. A write that cannot succeed shows the permissions.
+        # Some Consul versions report a forbidden read as a missing key, so check the permissions with a write that
+        # cannot succeed.
         self.swap("root", 1, None, timeout)
         return Promises("consul", poll_interval=1.0)
 
@@ -57,16 +60,18 @@ class ConsulStore(Store):
         return f'key_prefix "{self._root}" {{\n  policy = "write"\n}}\n'
 
     def _key(self, key: str) -> str:
-        """Consul would read ``//`` and ``..`` in a key as parts of the URL."""
+        """Return the Consul key. Slashes are replaced because Consul would interpret ``//`` and ``..`` as
+        URL syntax.
+        """
         return self._prefix + key.replace("/", "~")
 
-    def _ask(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:
-        reply = self._servers.ask(method, f"/v1/{path}{self._query}", body, self._headers, timeout)
+    def _request(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:
+        reply = self._servers.request(method, f"/v1/{path}{self._query}", body, self._headers, timeout)
         if reply.status == 403 and self._token_has_worked and "ACL not found" in str(reply):
             raise Unavailable(f"{reply}: the server has just started, or the token was deleted")
         if reply.status == 403 or (reply.status == 409 and "Permission denied" in str(reply)):
             raise AuthenticationError(
-                str(reply), f"give ?token= or CONSUL_HTTP_TOKEN a token with this policy:\n{self.setup()}"
+                str(reply), f"set ?token= or CONSUL_HTTP_TOKEN to a token that has this policy:\n{self.setup()}"
             )
         if reply.status not in (200, also):
             raise OSError(str(reply))
@@ -74,7 +79,7 @@ class ConsulStore(Store):
         return reply
 
     def _get(self, key: str, flags: str, timeout: float) -> tuple[list[Any], float]:
-        reply = self._ask("GET", f"kv/{quote(self._key(key))}?{flags}", None, timeout, also=404)
+        reply = self._request("GET", f"kv/{quote(self._key(key))}?{flags}", None, timeout, also=404)
         return reply.body if reply.status == 200 else [], reply.now
 
     def read(self, key: str, timeout: float) -> Seen:
@@ -83,13 +88,13 @@ class ConsulStore(Store):
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
         at = {"Key": self._key(key), "Index": version or 0}
-        # ``delete-cas`` would report success for an absent key.
+        # ``delete-cas`` is not used because it reports success for a key that does not exist.
         steps = (
             [{"Verb": "check-index"}, {"Verb": "delete"}]
             if new is None
             else [{"Verb": "cas", "Value": encoded(new.value)}]
         )
-        reply = self._ask("PUT", "txn?", [{"KV": {**at, **step}} for step in steps], timeout, also=409)
+        reply = self._request("PUT", "txn?", [{"KV": {**at, **step}} for step in steps], timeout, also=409)
         if reply.status == 409:
             return False, self.read(key, timeout)
         return True, Seen(None, None, reply.now) if new is None else Seen(

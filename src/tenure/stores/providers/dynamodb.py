@@ -1,6 +1,6 @@
-"""DynamoDB: ``dynamodb://TABLE``, with ``region``, ``profile`` and ``endpoint_url``. It has been tested only on a stand-in, moto.
+"""The DynamoDB adapter: ``dynamodb://TABLE``, with the parameters ``region``, ``profile`` and ``endpoint_url``.
 
-It uses boto3, the official client, which also finds the credentials.
+It uses boto3, which also locates the credentials. It has been tested only against moto, a DynamoDB emulator.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ with extra("dynamodb"):
         NoCredentialsError,
     )
 
-# boto3 fixes the timeouts when it makes a client. tenure's callers do not wait for a request beyond their own timeout.
+# boto3 only supports a fixed timeout per client. Calls to tenure still return within their own timeout, even if the
+# request is still running.
 TIMEOUT_S: Final = 3.0
-_REFUSED: Final = "ConditionalCheckFailedException"
+_CONDITION_FAILED: Final = "ConditionalCheckFailedException"
 _MISSING: Final = "ResourceNotFoundException"
 
 
@@ -44,7 +45,7 @@ def _seen(item: Any, now: float | None) -> Seen:
 
 
 class DynamodbStore(Store):
-    """See ``Store``."""
+    """Stores each document as one item, with the namespace as the partition key."""
 
     scans_in_order = True
     clock_step = 1.0
@@ -54,19 +55,22 @@ class DynamodbStore(Store):
         found = parts(url, "region", "profile", "endpoint_url")
         if found.user or found.password or found.path or not re.fullmatch(r"[\w.-]{3,255}", found.hosts):
             raise UsageError(
-                "the URL must be dynamodb://TABLE", "the credentials come from AWS's variables, files or roles"
+                "the URL must have the form dynamodb://TABLE",
+                "credentials are taken from the standard AWS environment variables, configuration files or IAM roles",
             )
         self._table, self._options = found.hosts, found.options
         self._client: Any = None
 
-    def _ask(self, operation: str, *expected: str, **arguments: object) -> Any:
-        """An ``expected`` error is returned as a reply, with the field ``Error``."""
+    def _request(self, operation: str, *expected: str, **arguments: object) -> Any:
+        """Call a DynamoDB operation. An error whose code is in ``expected`` is returned as a response with an ``Error``
+        key.
+        """
         try:
             return getattr(self._client, operation)(TableName=self._table, **arguments)
         except (EndpointConnectionError, ConnectTimeoutError) as error:
             raise Unavailable(str(error)) from None
         except NoCredentialsError as error:
-            raise AuthenticationError(str(error), "give the process an IAM role, or set AWS_PROFILE") from None
+            raise AuthenticationError(str(error), "assign an IAM role to the process, or set AWS_PROFILE") from None
         except ClientError as error:
             code = error.response["Error"]["Code"]
             if code in expected:
@@ -74,7 +78,7 @@ class DynamodbStore(Store):
             if code in ("UnrecognizedClientException", "InvalidSignatureException"):
                 raise AuthenticationError(code, "check the AWS credentials, and this machine's clock") from None
             if code in ("AccessDeniedException", "ValidationException", _MISSING):
-                raise UsageError(str(error), f"let an administrator do this:\n{self.setup()}") from None
+                raise UsageError(str(error), f"ask an administrator to set up the table:\n{self.setup()}") from None
             raise
 
     def open(self, timeout: float) -> Promises:
@@ -93,13 +97,13 @@ class DynamodbStore(Store):
             except (BotoCoreError, ValueError) as error:
                 raise UsageError(str(error), "check region, profile and endpoint_url in the URL") from None
         until = time.monotonic() + timeout
-        while (table := self._ask("describe_table", _MISSING).get("Table")) is None or table[
+        while (table := self._request("describe_table", _MISSING).get("Table")) is None or table[
             "TableStatus"
         ] == "CREATING":
             if time.monotonic() > until:
                 raise Unavailable(f"the table {self._table} is still being created")
             if table is None:
-                self._ask(
+                self._request(
                     "create_table",
                     "ResourceInUseException",
                     AttributeDefinitions=[{"AttributeName": name, "AttributeType": "S"} for name in ("pk", "sk")],
@@ -107,7 +111,7 @@ class DynamodbStore(Store):
                     BillingMode="PAY_PER_REQUEST",
                 )
             time.sleep(0.2)
-        regions = "This is a global table. Let all of tenure's processes use one region."
+        regions = "This is a global table. Make sure that all tenure processes use the same region."
         return Promises("dynamodb", poll_interval=2.0, warnings=(regions,) if table.get("Replicas") else ())
 
     def setup(self) -> str:
@@ -122,7 +126,7 @@ class DynamodbStore(Store):
         return {"pk": {"S": self.namespace}, "sk": {"S": key}}
 
     def read(self, key: str, timeout: float) -> Seen:
-        reply = self._ask("get_item", Key=self._key(key), ConsistentRead=True)
+        reply = self._request("get_item", Key=self._key(key), ConsistentRead=True)
         return _seen(reply.get("Item"), _now(reply))
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
@@ -130,14 +134,14 @@ class DynamodbStore(Store):
         if version is not None:
             condition = {"ConditionExpression": "version = :old", "ExpressionAttributeValues": {":old": {"S": version}}}
         if new is None:
-            item, reply = None, self._ask("delete_item", _REFUSED, Key=self._key(key), **condition)
+            item, reply = None, self._request("delete_item", _CONDITION_FAILED, Key=self._key(key), **condition)
         else:
             item = {**self._key(key), "version": {"S": new.id}, "document": {"S": new.value.decode()}}
-            reply = self._ask("put_item", _REFUSED, Item=item, **condition)
+            reply = self._request("put_item", _CONDITION_FAILED, Item=item, **condition)
         return (False, self.read(key, timeout)) if "Error" in reply else (True, _seen(item, _now(reply)))
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        page = self._ask(
+        page = self._request(
             "query",
             KeyConditionExpression="pk = :namespace AND sk BETWEEN :first AND :last",
             ExpressionAttributeValues={
@@ -152,7 +156,7 @@ class DynamodbStore(Store):
         return {item["sk"]["S"]: _seen(item, None) for item in page["Items"]}, page.get("LastEvaluatedKey")
 
     def trim(self) -> None:
-        # boto3 can only close all its idle connections. The next request opens a new one.
+        # boto3 can only close all idle connections together. The next request opens a new one.
         self.close()
 
     def close(self) -> None:

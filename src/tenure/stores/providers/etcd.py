@@ -1,6 +1,7 @@
-"""etcd 3.4 or later: ``etcd://USER:PASSWORD@HOST:2379,HOST:2379/PREFIX``, or ``etcd+https://`` with ``cacert``, ``cert`` and ``key``.
+"""The adapter for etcd 3.4 or later: ``etcd://USER:PASSWORD@HOST:2379,HOST:2379/PREFIX``.
 
-It uses the JSON gateway that every etcd serves. A value is its own version, because revisions repeat after a restore.
+For TLS, use ``etcd+https://`` with the parameters ``cacert``, ``cert`` and ``key``. The adapter uses etcd's built-in
+JSON gateway. It compares values instead of revisions, because revisions can repeat after a restore.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ with extra("etcd"):
 
 PAGE: Final = 250
 _FILES: Final = ("cacert", "cert", "key")
-# etcd checks the token before it does anything. These parts of its messages say that it wants a new one.
+# These errors mean that the auth token must be renewed. etcd checks the token before it executes a request, so it is
+# safe to retry.
 _NEW_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
 
 
@@ -29,7 +31,7 @@ def _seen(pairs: list[Any], now: float | None) -> Seen:
 
 
 class EtcdStore(Store):
-    """See ``Store``."""
+    """Stores each document under one etcd key."""
 
     scans_in_order = True
     clock_step = 1.0
@@ -61,7 +63,7 @@ class EtcdStore(Store):
 
     def _log_in(self, timeout: float) -> None:
         if self._account is not None:
-            reply = self._checked(self._servers.ask("POST", "/v3/auth/authenticate", self._account, {}, timeout))
+            reply = self._checked(self._servers.request("POST", "/v3/auth/authenticate", self._account, {}, timeout))
             self._headers = {"Authorization": reply.body["token"]}
 
     def _checked(self, reply: Reply) -> Reply:
@@ -73,23 +75,23 @@ class EtcdStore(Store):
         if "authentication" in text or "user name is empty" in text:
             raise AuthenticationError(text, "check the user and the password in the URL")
         if reply.status == 403:
-            raise UsageError(text, f"allow it with:\n{self.setup()}")
+            raise UsageError(text, f"grant access with these commands:\n{self.setup()}")
         if reply.status in (400, 404):
             raise UsageError(text, "check the scheme and the port, and that etcd runs with --enable-grpc-gateway")
         raise OSError(text)
 
-    def _ask(self, operation: str, body: object, timeout: float) -> Reply:
-        reply = self._servers.ask("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
+    def _request(self, operation: str, body: object, timeout: float) -> Reply:
+        reply = self._servers.request("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
         if reply.status != 200 and any(part in str(reply) for part in _NEW_TOKEN):
             self._log_in(timeout)
-            reply = self._servers.ask("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
+            reply = self._servers.request("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
         return self._checked(reply)
 
     def _key(self, key: str) -> str:
         return encoded((self._prefix + key).encode())
 
     def read(self, key: str, timeout: float) -> Seen:
-        reply = self._ask("range", {"key": self._key(key)}, timeout)
+        reply = self._request("range", {"key": self._key(key)}, timeout)
         return _seen(reply.body.get("kvs", []), reply.now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
@@ -100,7 +102,7 @@ class EtcdStore(Store):
             else {"target": "CREATE", "create_revision": "0"}
         )
         write = {"request_delete_range": at} if new is None else {"request_put": {**at, "value": encoded(new.value)}}
-        reply = self._ask(
+        reply = self._request(
             "txn", {"compare": [{**at, **compare}], "success": [write], "failure": [{"request_range": at}]}, timeout
         )
         if not reply.body.get("succeeded"):
@@ -109,7 +111,7 @@ class EtcdStore(Store):
         return True, Seen(value, value, reply.now)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        page = self._ask(
+        page = self._request(
             "range",
             {"key": self._key(str(cursor or prefix)), "range_end": self._key(prefix + "~"), "limit": PAGE},
             timeout,

@@ -1,7 +1,8 @@
-"""Kubernetes Leases: ``kubernetes://`` or ``kubernetes://NAMESPACE``, with the parameters ``kubeconfig`` and ``context``.
+"""The Kubernetes adapter: ``kubernetes://`` or ``kubernetes://NAMESPACE``.
 
-Each key is one Lease, and its document is an annotation. The official client finds the server, its certificates and the credentials.
-The requests bypass its generated methods, which cost time and hide the ``Date`` header.
+The optional parameters are ``kubeconfig`` and ``context``. The official client library locates the API server, its
+certificates and the credentials. Requests bypass the library's generated methods, which are slow and hide the ``Date``
+header.
 """
 
 from __future__ import annotations
@@ -53,18 +54,20 @@ subjects:
 """
 
 
-def _words(text: str) -> str:
-    """The part of ``text`` that is valid in a name and in a label."""
+def _slug(text: str) -> str:
+    """Convert ``text`` to a slug that is valid in both an object name and a label."""
     return re.sub("[^a-z0-9]+", "-", text.lower())[:44].strip("-")
 
 
 def _left_s(until: float) -> float:
-    """urllib3 needs a positive timeout."""
+    """Return the seconds until ``until``, but at least 1 ms, because urllib3 requires a positive timeout."""
     return max(0.001, until - time.monotonic())
 
 
 def _seen(lease: Any, now: float | None) -> Seen:
-    """The version includes the ``uid``. Without it, an update would create a deleted Lease again."""
+    """Convert a Lease object. The version includes the ``uid``, because an update without it would recreate a deleted
+    Lease.
+    """
     metadata = lease["metadata"]
     return Seen(
         metadata.get("annotations", {}).get("tenure/document", "").encode(),
@@ -74,7 +77,7 @@ def _seen(lease: Any, now: float | None) -> Seen:
 
 
 class KubernetesStore(Store):
-    """See ``Store``."""
+    """Stores each document in an annotation of its own Lease object."""
 
     clock_step = 1.0
 
@@ -83,8 +86,8 @@ class KubernetesStore(Store):
         found = parts(url, "kubeconfig", "context")
         if found.user or found.password or found.path or not re.fullmatch("[a-z0-9-]{0,63}", found.hosts):
             raise UsageError(
-                "the URL must be kubernetes:// or kubernetes://NAMESPACE",
-                "the server and the account come from the pod or a kubeconfig",
+                "the URL must have the form kubernetes:// or kubernetes://NAMESPACE",
+                "the API server and credentials are taken from the pod's service account or from a kubeconfig file",
             )
         self._kubernetes_namespace, self._options = found.hosts, found.options
         self._configuration: Any = None
@@ -93,7 +96,10 @@ class KubernetesStore(Store):
         self._allowed: set[str] = set()
 
     def _configure(self, configuration: Any) -> str:
-        """Use a kubeconfig if there is one, as kubectl does, or else the pod's account. Returns the default Kubernetes namespace."""
+        """Load the kubeconfig if there is one, as kubectl does, or else the pod's service account.
+
+        Return the default Kubernetes namespace.
+        """
         files = self._options.get("kubeconfig") or os.environ.get("KUBECONFIG") or "~/.kube/config"
         if self._options or any(os.path.exists(os.path.expanduser(each)) for each in files.split(os.pathsep)):
             wanted = self._options.get("context")
@@ -114,7 +120,7 @@ class KubernetesStore(Store):
             try:
                 default = self._configure(configuration)
             except Exception as error:
-                # A parser's message quotes the file, with its token.
+                # A parser error may quote the file, including its token, so report only the error's type.
                 reason = error if isinstance(error, (ConfigException, OSError)) else type(error).__name__
                 raise UsageError(
                     f"no cluster is configured: {reason}", "mount the pod's service account, or set KUBECONFIG"
@@ -124,7 +130,7 @@ class KubernetesStore(Store):
                 [configuration.host.rstrip("/")], lambda: RESTClientObject(configuration).pool_manager
             )
         self.read("root", timeout)
-        unchecked = "The API server's certificate is not checked. Remove insecure-skip-tls-verify from the kubeconfig."
+        unchecked = "The API server's certificate is not verified. Remove insecure-skip-tls-verify from the kubeconfig."
         return Promises(
             "kubernetes", poll_interval=2.0, warnings=() if self._configuration.verify_ssl else (unchecked,)
         )
@@ -133,65 +139,74 @@ class KubernetesStore(Store):
         return ROLE
 
     def _name(self, key: str) -> str:
-        return f"tenure-{_words(key) or 'key'}-{hashlib.sha256(f'{self.namespace}/{key}'.encode()).hexdigest()[:24]}"
+        return f"tenure-{_slug(key) or 'key'}-{hashlib.sha256(f'{self.namespace}/{key}'.encode()).hexdigest()[:24]}"
 
     def _labels(self, key: str) -> dict[str, str]:
-        """The labels of all keys that start with ``key``."""
+        """Return the labels that are shared by all keys that start with ``key``."""
         kind, slash, _ = key.partition("/")
-        return {"tenure/namespace": _words(self.namespace), **({"tenure/kind": _words(kind)} if slash else {})}
+        return {"tenure/namespace": _slug(self.namespace), **({"tenure/kind": _slug(kind)} if slash else {})}
 
-    def _ask(self, method: str, path: str, body: object, timeout: float) -> Reply:
-        """The reply is a success, a conflict, or says that this Lease is absent."""
+    def _request(self, method: str, path: str, body: object, timeout: float) -> Reply:
+        """Send a request. Return the response on success, on a conflict or if the Lease does not exist, and raise
+        otherwise.
+        """
         assert self._server is not None
-        # This also reads a rotated token.
+        # ``auth_settings`` also reloads the token if it has been rotated.
         headers = {each["key"]: each["value"] for each in self._configuration.auth_settings().values() if each["value"]}
         operation, until = method + path[:1], time.monotonic() + timeout
-        reply = self._server.ask(method, self._leases + path, body, headers, timeout)
+        reply = self._server.request(method, self._leases + path, body, headers, timeout)
         if reply.status in (401, 403) and operation not in self._allowed:
-            # A server that is starting refuses every account. So only a refusal after it has reported ready is final.
-            ready = self._server.ask("GET", "/readyz", None, headers, _left_s(until))
+            # An API server rejects all accounts while it is starting, so a rejection is only final once the server
+            # reports that it is ready.
+            ready = self._server.request("GET", "/readyz", None, headers, _left_s(until))
             if ready.status not in (200, 401):
                 raise Unavailable(f"the API server is not ready: {reply}")
-            reply = self._server.ask(method, self._leases + path, body, headers, _left_s(until))
+            reply = self._server.request(method, self._leases + path, body, headers, _left_s(until))
         if reply.status in (200, 201, 409) or (
             reply.status == 404 and reply.body.get("details", {}).get("kind") == "leases"
         ):
             self._allowed.add(operation)
             return reply
-        # An API server that has just started refuses accounts until it has loaded their roles.
+        # If this operation has succeeded before, the API server has probably restarted and not loaded its roles yet.
         if reply.status == 429 or (reply.status in (401, 403, 404) and operation in self._allowed):
             raise Unavailable(str(reply))
         if reply.status == 401:
             raise AuthenticationError(str(reply), "check the credentials of the kubeconfig or the pod")
         if reply.status == 403:
-            raise UsageError(str(reply), f"apply this in the Kubernetes namespace, with kubectl apply -f:\n{ROLE}")
+            raise UsageError(
+                str(reply), f"apply this manifest to the Kubernetes namespace with kubectl apply -f:\n{ROLE}"
+            )
         if reply.status == 404:
-            raise UsageError(str(reply), "create the Kubernetes namespace, or name another one in the URL")
+            raise UsageError(str(reply), "create the Kubernetes namespace, or specify a different one in the URL")
         raise OSError(str(reply))
 
     def read(self, key: str, timeout: float) -> Seen:
-        reply = self._ask("GET", f"/{self._name(key)}", None, timeout)
+        reply = self._request("GET", f"/{self._name(key)}", None, timeout)
         return Seen(None, None, reply.now) if reply.status == 404 else _seen(reply.body, reply.now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
         name = self._name(key)
         expected = {"uid": version[0], "resourceVersion": version[1]} if isinstance(version, tuple) else {}
         if new is None:
-            reply = self._ask("DELETE", f"/{name}", {"preconditions": expected}, timeout)
+            reply = self._request("DELETE", f"/{name}", {"preconditions": expected}, timeout)
         else:
             annotations = {"tenure/key": key, "tenure/document": new.value.decode()}
             lease = {
                 "metadata": {"name": name, "labels": self._labels(key), "annotations": annotations, **expected},
                 "spec": {"holderIdentity": new.holder},
             }
-            reply = self._ask("PUT", f"/{name}", lease, timeout) if expected else self._ask("POST", "", lease, timeout)
+            reply = (
+                self._request("PUT", f"/{name}", lease, timeout)
+                if expected
+                else self._request("POST", "", lease, timeout)
+            )
         if reply.status >= 400:
             return False, self.read(key, timeout)
         return True, Seen(None, None, reply.now) if new is None else _seen(reply.body, reply.now)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         selector = ",".join(f"{label}={value}" for label, value in self._labels(prefix).items())
-        page = self._ask(
+        page = self._request(
             "GET", "?" + urlencode({"labelSelector": selector, "limit": PAGE, "continue": cursor or ""}), None, timeout
         ).body
         found = {}

@@ -1,4 +1,7 @@
-"""A store in the memory of one process, for tests: ``memory:`` or ``memory://NAME``. Coordinators with the same URL share it."""
+"""An in-memory store for tests: ``memory:`` or ``memory://NAME``.
+
+Coordinators in the same process share the store if they use the same URL.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _tables: Final[dict[tuple[str, str], _Table]] = {}
 
 
 class MemoryStore(Store):
-    """See ``Store``."""
+    """Stores documents in a dictionary."""
 
     between_processes = False
     scans_in_order = True
@@ -39,8 +42,8 @@ class MemoryStore(Store):
     def open(self, timeout: float) -> Promises:
         if self._table.process is not this_process():
             raise UsageError(
-                "memory: keeps its leases in one process, and this is a forked child",
-                "use sqlite:///FILE between processes",
+                "the memory: store works only within one process, but this is a forked child",
+                "use sqlite:///FILE to share leases between processes",
             )
         return Promises("memory", wakes="push", poll_interval=0.05)
 

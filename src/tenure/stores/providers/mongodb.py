@@ -1,6 +1,6 @@
-"""MongoDB: ``mongodb://`` or ``mongodb+srv://``, with all of MongoDB's own options. The collection is ``tenure_documents``.
+"""The MongoDB adapter: ``mongodb://`` or ``mongodb+srv://``, with the standard connection string options.
 
-It uses PyMongo, the official driver. Whatever the URL says, writes wait for a majority and reads are linearizable.
+It uses PyMongo. Regardless of the URL's options, writes use the majority write concern and reads are linearizable.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ with extra("mongodb"):
     from pymongo.read_concern import ReadConcern
 
 PAGE: Final = 250
-# PyMongo cannot close idle connections on request, so there is no ``trim``. It closes them after this time.
+# PyMongo cannot close idle connections on demand, so instead of implementing ``trim``, the adapter lets them time out.
 IDLE_MS = 10_000
 _UNAUTHORIZED, _WRONG_PASSWORD = 13, 18
 
 
 class MongodbStore(Store):
-    """See ``Store``."""
+    """Stores documents in the collection ``tenure_documents``."""
 
     scans_in_order = True
 
@@ -62,18 +62,18 @@ class MongodbStore(Store):
                     minPoolSize=0,
                     maxPoolSize=self.max_connections,
                     maxIdleTimeMS=IDLE_MS,
-                    # Streaming would take two monitoring connections to each member instead of one.
+                    # The streaming mode would use two monitoring connections per member instead of one.
                     serverMonitoringMode="poll",
                     retryWrites=False,
                     retryReads=False,
                 )
             except (ConfigurationError, ValueError, OSError) as error:
                 raise UsageError(
-                    f"the URL cannot be used: {error}", "see MongoDB's format of connection strings"
+                    f"invalid MongoDB URL: {error}", "check it against MongoDB's connection string format"
                 ) from None
         with self._within(timeout):
             hello = self._client.admin.command("hello")
-        # A server without replicas has no read concerns but the default.
+        # A standalone server supports only the default read concern.
         replicated = "setName" in hello or hello.get("msg") == "isdbgrid"
         self._documents = self._client.get_default_database("tenure").get_collection(
             "tenure_documents",
@@ -117,6 +117,6 @@ class MongodbStore(Store):
 
     def close(self) -> None:
         if self._client is not None:
-            # Closing ends the sessions on the server, which may be gone.
+            # Closing contacts the server to end its sessions, so limit the wait in case the server is down.
             with pymongo.timeout(0.2):
                 self._client.close()

@@ -1,6 +1,8 @@
-"""MySQL and MariaDB: ``mysql://USER:PASSWORD@HOST:3306/DATABASE``, with the TLS options of the ``mysql`` command, and ``unix_socket``.
+"""The adapter for MySQL and MariaDB: ``mysql://USER:PASSWORD@HOST:3306/DATABASE``.
 
-It uses PyMySQL, which needs no compiler. The table ``tenure_epoch`` names the server that was last used, so a failover starts a new epoch.
+The URL accepts ``unix_socket`` and the TLS options of the ``mysql`` command. The adapter uses PyMySQL, which installs
+without a compiler. It detects failovers by recording the identity of the last server it used in the table
+``tenure_epoch``.
 """
 
 from __future__ import annotations
@@ -25,16 +27,17 @@ TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS tenure_documents (
     namespace VARBINARY(40) NOT NULL, name VARBINARY(260) NOT NULL, version VARBINARY(16) NOT NULL, value MEDIUMBLOB NOT NULL,
     PRIMARY KEY (namespace, name)
-) ENGINE=InnoDB""",
+) ENGINE=InnoDB""",  # noqa: E501
     """CREATE TABLE IF NOT EXISTS tenure_epoch (
     id INT PRIMARY KEY, server VARBINARY(300) NOT NULL, epoch VARBINARY(64) NOT NULL
 ) ENGINE=InnoDB""",
 )
 _SERVER: Final = "CAST(CONCAT(@@server_id, ' ', @@hostname) AS BINARY)"
 _ROW: Final = "namespace = %(namespace)s AND name = %(key)s"
-_READ: Final = f"""SELECT value, version, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)), epoch, server = {_SERVER}, @@read_only
+_READ: Final = f"""SELECT value, version, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)),
+    epoch, server = {_SERVER}, @@read_only
 FROM (SELECT 1) one LEFT JOIN tenure_epoch ON id = 1 LEFT JOIN tenure_documents ON {_ROW}"""
-# A statement that its client has given up must not wait on the server for long.
+# Limit lock waits, so that a statement does not linger on the server after its client has timed out.
 _SESSION: Final = "SET SESSION innodb_lock_wait_timeout = 5, lock_wait_timeout = 5"
 _MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 _TLS: Final = ("ssl-mode", "ssl-ca", "ssl-cert", "ssl-key")
@@ -43,21 +46,21 @@ _FORBIDDEN: Final = (1044, 1142, 1143)
 
 
 def _tls(options: dict[str, str]) -> dict[str, Any]:
-    """PyMySQL's arguments for the options of the ``mysql`` command."""
+    """Convert the TLS options of the ``mysql`` command to PyMySQL arguments."""
     mode, authority, certificate, key = (options.get(name) or options.get(name.replace("-", "_")) for name in _TLS)
     mode = (mode or ("VERIFY_IDENTITY" if authority else "REQUIRED" if certificate else "PREFERRED")).upper()
     if mode not in _MODES:
-        raise UsageError(f"ssl-mode={mode} is not known", f"give one of {', '.join(_MODES)}")
+        raise UsageError(f"unknown ssl-mode {mode}", f"use one of {', '.join(_MODES)}")
     if mode in ("DISABLED", "PREFERRED"):
         return {"ssl_disabled": mode == "DISABLED"}
     if mode != "REQUIRED" and not authority:
-        raise UsageError(f"ssl-mode={mode} needs ssl-ca", "give the file with the certificate authority")
+        raise UsageError(f"ssl-mode={mode} requires ssl-ca", "set ssl-ca to the path of the CA certificate")
     checks = {"verify_mode": mode != "REQUIRED", "check_hostname": mode == "VERIFY_IDENTITY"}
     return {"ssl": {"ca": authority, **checks, **({"cert": certificate, "key": key} if certificate else {})}}
 
 
 class MysqlStore(Store):
-    """See ``Store``."""
+    """Stores each document as one row of the table ``tenure_documents``."""
 
     scans_in_order = True
 
@@ -65,23 +68,24 @@ class MysqlStore(Store):
         super().__init__(url, namespace)
         found = parts(url, *_TLS, *(name.replace("-", "_") for name in _TLS), "unix_socket", "charset")
         if not found.path:
-            raise UsageError("the URL names no database", "give mysql://USER:PASSWORD@HOST/DATABASE")
+            raise UsageError("the URL has no database name", "use mysql://USER:PASSWORD@HOST/DATABASE")
         address = urlsplit(f"//{found.hosts}")
         self._arguments: dict[str, Any] = {
             "host": address.hostname, "port": address.port or 3306, "unix_socket": found.options.get("unix_socket"),
-            "user": found.user or None, "password": found.password.encode(), "database": found.path, **_tls(found.options),
+            "user": found.user or None, "password": found.password.encode(), "database": found.path,
+            **_tls(found.options),
         }  # fmt: skip
         self._connections: Connections[Any] = Connections(self._connect, lambda connection: connection.close())
 
     def _connect(self, timeout: float) -> Any:
-        with self._explained():
+        with self._translate_error():
             return pymysql.connect(
                 **self._arguments, autocommit=True, init_command=_SESSION, program_name="tenure",
                 connect_timeout=timeout, read_timeout=timeout, write_timeout=timeout,
             )  # fmt: skip
 
     @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translate_error(self) -> Iterator[None]:
         try:
             yield
         except pymysql.MySQLError as error:
@@ -89,14 +93,14 @@ class MysqlStore(Store):
             if code in _WRONG_PASSWORD:
                 raise AuthenticationError(text, "check the user and the password in the URL") from None
             if code == _NO_DATABASE:
-                raise UsageError(text, "create the database, or name another one in the URL") from None
+                raise UsageError(text, "create the database, or specify a different one in the URL") from None
             if code in (*_FORBIDDEN, _NO_TABLE):
-                raise UsageError(text, f"let an administrator run:\n{self.setup()}") from None
+                raise UsageError(text, f"ask an administrator to run this SQL:\n{self.setup()}") from None
             raise
 
     @contextlib.contextmanager
     def _cursor(self, timeout: float) -> Iterator[Any]:
-        with self._explained(), self._connections.lend(timeout) as connection:
+        with self._translate_error(), self._connections.lend(timeout) as connection:
             # PyMySQL has no public way to change the timeouts of an open connection.
             connection._read_timeout = connection._write_timeout = timeout
             yield connection.cursor()
@@ -135,8 +139,9 @@ class MysqlStore(Store):
             cursor.execute(_READ, {"namespace": self.namespace, "key": key})
             value, version, microseconds, epoch, same_server, read_only = cursor.fetchone()
             if read_only not in (0, "OFF"):
-                # It is no Unavailable: a swap may have come before it. The error also closes the connections to a former primary.
-                raise ConnectionError("the server is read-only, as a replica is; the URL must name the primary")
+                # This cannot be ``Unavailable``, because a swap may have been applied just before this read. Raising
+                # also closes the connections to the former primary.
+                raise ConnectionError("the server is read-only and may be a replica; use the URL of the primary")
             if same_server:
                 return Seen(value, None if version is None else version.decode(), microseconds / 1e6, epoch.decode())
             if epoch is None:
@@ -176,7 +181,7 @@ class MysqlStore(Store):
                 if error.args[0] != _DUPLICATE:
                     raise
                 swapped = 0
-            # The same connection leads to the same server, so this is the epoch of the write.
+            # Reading on the same connection reaches the same server, so it returns the epoch of the write.
             return (
                 (True, self._read(cursor, "")._replace(value=value, version=written))
                 if swapped

@@ -1,8 +1,8 @@
-"""Redis 6 or later, and Valkey. Each namespace is one sorted set without expiry, which one script reads and writes.
+"""The adapter for Redis 6 or later, and for Valkey.
 
-It uses redis-py's connections, without its pool and retries. ``redis://HOST:PORT,HOST:PORT`` may name nodes of a
-Cluster. ``redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB`` names Sentinels, whose own password is the parameter
-``sentinel_password``.
+``redis://HOST:PORT,HOST:PORT`` may list several nodes of a Cluster. ``redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB``
+lists Sentinels, whose password goes in the ``sentinel_password`` parameter. The adapter uses redis-py's connections,
+but not its pool or its retries.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
 from tenure.stores.providers._redis_script import DIGEST, SCRIPT
-from tenure.stores.providers._redis_servers import RedisServers, address_of, ask, send, time_left
+from tenure.stores.providers._redis_servers import RedisServers, address_of, execute, send, time_left
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
 with extra("redis"):
@@ -29,17 +29,17 @@ ID_BYTES: Final = 16
 PAGE: Final = 250
 MAX_REDIRECTIONS: Final = 5
 LISTENER_PING_S = 5.0
-# A primary that is cut off from its replicas does not notice a failover, so Sentinel is asked again after this time.
+# A primary that is cut off from its replicas cannot detect a failover, so Sentinel is queried again at this interval.
 CONFIRMATION_S = 5.0
 _COMMANDS: Final = "+eval +evalsha +info +time +zrangebylex +zadd +zrem +del +publish +subscribe +ping +select +asking"
-# How the versions of Redis, and hosted servers, report a command that they withhold.
-_WITHHELD: Final = re.compile(
+# The errors with which different Redis versions and hosted services report a disabled or forbidden command.
+_FORBIDDEN_COMMAND: Final = re.compile(
     "unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I
 )
 _REPLICA: Final = re.compile(r"ip=([^,]*),port=(\d+)")
 _UNCONFIRMED: Final = "UNCONFIRMED "
 _ANY_TOPOLOGY: Final = b"*"
-# A Cluster node sends these errors instead of running a command.
+# These Cluster errors guarantee that the command was not executed.
 _NOT_RUN: Final = (redis.exceptions.TryAgainError, redis.exceptions.ClusterDownError)
 
 
@@ -64,17 +64,17 @@ def _promises(info: str) -> Promises:
             "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy"
         )
     if settings.get("aof_enabled") == "0":
-        warnings.append("A restart loses the newest records. Set appendonly to yes")
-    # A backup with redis-cli --rdb also counts as a connected replica, but it never comes online.
+        warnings.append("A restart loses recently written records. Set appendonly to yes")
+    # A backup with redis-cli --rdb is also listed as a replica, but never reaches the state "online".
     if "state=online" in info and "min_slaves_good_slaves" not in settings:
         warnings.append(
-            "A primary that is cut off keeps granting leases beside its successor. Set min-replicas-to-write to 1"
+            "After a failover, an isolated old primary can keep granting leases. Set min-replicas-to-write to 1"
         )
     return Promises("redis", loss="noticed", records="may_lose_writes", wakes="push", warnings=tuple(warnings))
 
 
 class RedisStore(Store):
-    """See ``Store``."""
+    """Stores each namespace as one sorted set, which is read and written by a Lua script."""
 
     batches = True
     scans_in_order = True
@@ -84,22 +84,23 @@ class RedisStore(Store):
         super().__init__(url, namespace)
         self._servers = RedisServers(url)
         self._key = f"tenure:{namespace}".encode()
-        # With Sentinel, the script refuses to run until the primary's current replicas have been confirmed.
+        # With Sentinel, the script refuses to run until the client has verified the current replication topology.
         self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY
         self._topology, self._confirmed_at = self._unconfirmed, 0.0
         self._connections: Connections[Any] = Connections(self._servers.connect, lambda each: each.disconnect())
 
     def open(self, timeout: float) -> Promises:
         promises = self.refresh(timeout)
-        # A swap adds the new member before it removes the old one, so it must not start without this permission.
+        # Check the ZREM permission up front. A swap adds the new member before removing the old one, so it would
+        # otherwise fail halfway.
         with contextlib.suppress(redis.ResponseError):
-            self._call(timeout, lambda connection, left: ask(connection, left, b"ZREM", self._key, b""))
+            self._call(timeout, lambda connection, left: execute(connection, left, b"ZREM", self._key, b""))
         return promises
 
     def refresh(self, timeout: float) -> Promises:
         _, _, (info,) = self._script(timeout, b"settings")
         if b"cluster_enabled:1" in info:
-            # One of the replicas takes over if this node dies, and the URL may name no other.
+            # Remember the replicas, because one of them takes over if this node fails and the URL may not list them.
             self._servers.remember((host, int(port)) for host, port in _REPLICA.findall(info.decode()))
         return _promises(info.decode())
 
@@ -123,7 +124,9 @@ class RedisStore(Store):
                 answers.append((False, _seen(reply[1:], now, epoch)))
             else:
                 message = reply[1:].decode()
-                answers.append(self._withheld(message) if _WITHHELD.search(message) else Unavailable(message))
+                answers.append(
+                    self._command_error(message) if _FORBIDDEN_COMMAND.search(message) else Unavailable(message)
+                )
         return answers
 
     def read(self, key: str, timeout: float) -> Seen:
@@ -136,7 +139,7 @@ class RedisStore(Store):
         return cast("tuple[bool, Seen]", answer)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        # "-" is the lowest character of a key, and "~" is above the highest.
+        # "-" is the lowest character that is valid in a key, and "~" sorts after the highest.
         first = f"({cursor}!" if cursor else f"[{prefix or '-'}"
         limit = PAGE if cursor else FIRST_PAGE
         epoch, now, members = self._script(timeout, b"scan", first.encode(), f"({prefix}~".encode(), b"%d" % limit)
@@ -145,13 +148,13 @@ class RedisStore(Store):
         return found, max(found) if len(members) == limit else None
 
     def clear(self, timeout: float) -> None:
-        self._call(timeout, lambda connection, left: ask(connection, left, b"DEL", self._key))
+        self._call(timeout, lambda connection, left: execute(connection, left, b"DEL", self._key))
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         with contextlib.ExitStack() as stack:
             connection = self._servers.connect(LISTENER_PING_S)
             stack.callback(connection.disconnect)
-            ask(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key)
+            execute(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key)
             woken("", "")
             quiet_since, pinged = time.monotonic(), False
             while not self._connections.closed:
@@ -165,7 +168,7 @@ class RedisStore(Store):
                         woken(key, wake)
                 elif time.monotonic() - quiet_since > LISTENER_PING_S:
                     if pinged:
-                        raise TimeoutError("the server did not answer a ping in time")
+                        raise TimeoutError("timed out waiting for a reply to PING")
                     send(connection, b"PING")
                     quiet_since, pinged = time.monotonic(), True
 
@@ -181,14 +184,14 @@ class RedisStore(Store):
 
         def run(connection: Any, left: float) -> Any:
             topology = self._topology if self._confirmed_at > oldest else self._unconfirmed
-            return ask(connection, left, b"EVALSHA", DIGEST, b"1", self._key, topology, *arguments)
+            return execute(connection, left, b"EVALSHA", DIGEST, b"1", self._key, topology, *arguments)
 
         head, *parts = self._call(timeout, run).split(b"\0")
         epoch, seconds, microseconds = head.split()
         return epoch.decode(), int(seconds) + int(microseconds) / 1e6, parts
 
     def _call(self, timeout: float, command: Callable[[Any, float], Any]) -> Any:
-        """Run a command on the primary. It is sent again only after a reply which proves that it has not run."""
+        """Run a command on the primary. It is retried only after a reply that proves that it was not executed."""
         deadline = time.monotonic() + timeout
         for _ in range(MAX_REDIRECTIONS):
             try:
@@ -197,7 +200,7 @@ class RedisStore(Store):
             except _Redirected:
                 continue
             except (redis.ResponseError, redis.AuthenticationError) as error:
-                raise self._explained(error) from None
+                raise self._translate_error(error) from None
         raise Unavailable("the servers disagree about which of them is the primary")
 
     def _call_on(self, connection: Any, command: Callable[[Any, float], Any], deadline: float) -> Any:
@@ -206,11 +209,11 @@ class RedisStore(Store):
             for _ in range(MAX_REDIRECTIONS):
                 try:
                     if asking:
-                        ask(connection, time_left(deadline), b"ASKING")
+                        execute(connection, time_left(deadline), b"ASKING")
                     return command(connection, time_left(deadline))
                 except redis.exceptions.NoScriptError:
-                    # Without keys, the script only enters the server's cache.
-                    ask(connection, time_left(deadline), b"EVAL", SCRIPT, b"0")
+                    # Running the script without keys only loads it into the server's script cache.
+                    execute(connection, time_left(deadline), b"EVAL", SCRIPT, b"0")
                 except redis.exceptions.MovedError as error:
                     self._servers.primary = (error.host or connection.host, error.port)
                     raise _Redirected from None
@@ -231,17 +234,17 @@ class RedisStore(Store):
             raise _Redirected
         self._topology, self._confirmed_at = config_epoch + b" " + topology, time.monotonic()
 
-    def _explained(self, error: Exception) -> Exception:
+    def _translate_error(self, error: Exception) -> Exception:
         message = str(error)
         if isinstance(error, redis.AuthenticationError):
             return AuthenticationError(message, "check the user and the password")
         if isinstance(error, redis.ReadOnlyError):
-            self._servers.look_elsewhere()
-            return Unavailable("this server is a replica; the URL must name the primary")
+            self._servers.forget_primary()
+            return Unavailable("this server is a replica; use the URL of the primary")
         if isinstance(error, _NOT_RUN):
             return Unavailable(message)
-        if isinstance(error, redis.exceptions.NoPermissionError) or _WITHHELD.search(message):
-            return self._withheld(message)
+        if isinstance(error, redis.exceptions.NoPermissionError) or _FORBIDDEN_COMMAND.search(message):
+            return self._command_error(message)
         if "WRONGTYPE" in message:
             return UsageError(
                 f"the key {self._key.decode()} belongs to another program, or to an earlier version of tenure",
@@ -249,9 +252,9 @@ class RedisStore(Store):
             )
         return error
 
-    def _withheld(self, message: str) -> CoordinationError:
-        return UsageError(message, f"use a server that has these commands, and allow them: {self.setup()}")
+    def _command_error(self, message: str) -> CoordinationError:
+        return UsageError(message, f"tenure needs a server that supports and permits these commands: {self.setup()}")
 
 
 class _Redirected(Exception):
-    """The command has not run, and must be sent on a new connection."""
+    """The command was not executed, and must be retried on a new connection."""

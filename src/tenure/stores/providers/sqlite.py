@@ -1,6 +1,7 @@
-"""A SQLite file, for several processes of one machine: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
+"""The SQLite adapter, for processes on one machine: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
 
-It uses Python's own ``sqlite3``. The file must not lie on a network file system, where SQLite's locks are not reliable.
+It uses the standard library's ``sqlite3``. The file must not be on a network file system, where SQLite's locking is
+unreliable.
 """
 
 from __future__ import annotations
@@ -23,16 +24,17 @@ TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
 );"""
 _SHARED_WITHOUT_WAL: Final = """SELECT 1 FROM sqlite_master, pragma_journal_mode
     WHERE type = 'table' AND name <> 'tenure_documents' AND journal_mode <> 'wal' LIMIT 1"""
-_READERS_BLOCK: Final = "Every query of your own tables in this file blocks renewals. Use a separate file for tenure"
+_READERS_BLOCK: Final = "Queries on the other tables in this file block lease renewals. Use a separate file for tenure"
 _ROW: Final = "namespace = :namespace AND key = :key"
 
-# A connection that is open during a fork spoils SQLite's locks in the child. So each call has its own, and a fork waits for it.
+# A connection that is open during a fork breaks SQLite's locking in the child. Each call therefore opens its own
+# connection, and a fork waits until it is closed.
 _in_use: Final = threading.Lock()
 os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, after_in_child=_in_use.release)
 
 
 class SqliteStore(Store):
-    """See ``Store``."""
+    """Stores each document as one row of the table ``tenure_documents``."""
 
     scans_in_order = True
 
@@ -40,7 +42,7 @@ class SqliteStore(Store):
         super().__init__(url, namespace)
         path = unquote(url.partition(":///")[2].partition("?")[0])
         if path in ("", ":memory:"):
-            raise UsageError("the URL names no file", "give sqlite:///relative.db or sqlite:////absolute.db")
+            raise UsageError("the URL has no file path", "use sqlite:///relative.db or sqlite:////absolute.db")
         self._path = os.path.abspath(path)
 
     def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
@@ -54,7 +56,8 @@ class SqliteStore(Store):
     def open(self, timeout: float) -> Promises:
         if not os.path.isdir(os.path.dirname(self._path)):
             raise UsageError(
-                f"the directory of {self._path} does not exist", "create it; an absolute path needs four slashes"
+                f"the directory of {self._path} does not exist",
+                "create the directory, or check the URL: an absolute path needs four slashes",
             )
         self._run(TABLE, timeout)
         shared, _ = self._run(_SHARED_WITHOUT_WAL, timeout)
@@ -83,12 +86,12 @@ class SqliteStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         rows, _ = self._run(
             "SELECT key, CAST(value AS BLOB), version FROM tenure_documents"
-            f" WHERE namespace = :namespace AND key >= :prefix AND key < :prefix || '~' AND key > :after ORDER BY key LIMIT {PAGE}",
+            " WHERE namespace = :namespace AND key >= :prefix AND key < :prefix || '~' AND key > :after"
+            f" ORDER BY key LIMIT {PAGE}",
             timeout, prefix=prefix, after=cursor or "",
         )  # fmt: skip
-        return {key: Seen(value, version, None) for key, value, version in rows}, rows[-1][0] if len(
-            rows
-        ) == PAGE else None
+        found = {key: Seen(value, version, None) for key, value, version in rows}
+        return found, rows[-1][0] if len(rows) == PAGE else None
 
     def close(self) -> None:
-        """Each call has closed its own connection."""
+        """Do nothing, because each call closes its own connection."""

@@ -1,9 +1,11 @@
-"""ZooKeeper: ``zookeeper://USER:PASSWORD@HOST:2181,HOST:2181/PATH``, or ``zookeeper+tls://`` with ``ca``, ``certfile`` and ``keyfile``.
+"""The ZooKeeper adapter: ``zookeeper://USER:PASSWORD@HOST:2181,HOST:2181/PATH``.
 
-It uses kazoo, and only persistent nodes: the end of a session ends no lease.
+For TLS, use ``zookeeper+tls://`` with the parameters ``ca``, ``certfile`` and ``keyfile``. The adapter uses kazoo. It
+creates only persistent znodes, so leases do not depend on ZooKeeper sessions.
 
-A node that is deleted and created again starts its versions from zero, so a late swap could match the wrong document. The id of a
-write serves as the version instead. A node's data starts with that id, and it has one child of that name, which a swap replaces.
+A znode's version restarts at zero when it is deleted and recreated, so a delayed swap could match the wrong document.
+The adapter therefore uses the write id as the version. A znode's data starts with that id, and the znode has one child
+named after the id, which each swap replaces.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ with extra("zookeeper"):
 
 PAGE: Final = 100
 ID_BYTES: Final = 16
-# kazoo logs the password at the level DEBUG. This logger is not among the application's.
+# kazoo logs the password at DEBUG level, so it gets a disabled logger outside the application's logger hierarchy.
 _SILENT: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
 
 
 def _disconnect(client: Any) -> None:
-    """kazoo waits for a silent server without a limit of ours, so another thread does that."""
+    """Stop the client on a separate thread, because kazoo can block for a long time if the server is unresponsive."""
 
     def stop() -> None:
         client.stop()
@@ -50,7 +52,7 @@ def _seen(data: bytes | None, now: float | None) -> Seen:
 
 
 class ZookeeperStore(Store):
-    """See ``Store``."""
+    """Stores each document in one persistent znode."""
 
     scans_in_order = True
 
@@ -58,12 +60,12 @@ class ZookeeperStore(Store):
         super().__init__(url, namespace)
         found = parts(url, "ca", "certfile", "keyfile")
         if not found.hosts:
-            raise UsageError("the URL names no host", "give one, such as 127.0.0.1:2181")
+            raise UsageError("the URL has no host", "add one, such as 127.0.0.1:2181")
         if found.options and not found.tls("tls"):
-            raise UsageError("a certificate is given, but the URL does not ask for TLS", "add +tls to its scheme")
+            raise UsageError("the URL specifies a certificate but does not enable TLS", "add +tls to the URL scheme")
         self._arguments: dict[str, Any] = {"hosts": found.hosts, "use_ssl": found.tls("tls"), **found.options}
         if found.tls("tls"):
-            # kazoo ignores a certificate that comes without a key file.
+            # kazoo ignores the certificate unless a key file is passed too.
             self._arguments.update(
                 check_hostname=True, keyfile=found.options.get("keyfile") or found.options.get("certfile")
             )
@@ -77,7 +79,7 @@ class ZookeeperStore(Store):
         client = KazooClient(**self._arguments, logger=_SILENT, connection_retry={"max_tries": -1, "max_delay": 1.0})
         if not client.start_async().wait(timeout):
             _disconnect(client)
-            raise Unavailable("no server accepted a session in time; with TLS, check the certificates")
+            raise Unavailable("timed out opening a ZooKeeper session; if you use TLS, check the certificates")
         return client
 
     @contextlib.contextmanager
@@ -87,14 +89,14 @@ class ZookeeperStore(Store):
                 yield client
         except (NoAuthError, AuthFailedError):
             raise AuthenticationError(
-                f"this account may not use {self._parent}", "check the user and the password in the URL"
+                f"this account is not allowed to access {self._parent}", "check the user and the password in the URL"
             ) from None
 
     def _path(self, key: str) -> str:
         return f"{self._parent}/~{key.replace('/', '~')}"
 
     def _catch_up(self, client: Any, timeout: float) -> float:
-        """A follower can be behind. After a write of our own, it is not. The write also tells the leader's time."""
+        """Make a dummy write, so that the following reads are not stale on a follower. Return the leader's time."""
         try:
             return float(client.set_async(self._parent, b"").get(timeout=timeout).mtime / 1000)
         except NoNodeError:
@@ -137,7 +139,7 @@ class ZookeeperStore(Store):
         return False, self.read(key, timeout)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        """The cursor is the list of the keys that are left."""
+        """Return one page of documents. The cursor is the list of remaining keys."""
         with self._client(timeout) as client:
             self._catch_up(client, timeout)
             if not isinstance(cursor, list):

@@ -1,5 +1,6 @@
-"""The rules of leases and records over compare-and-swap, without I/O.
+"""The lease and record algorithms, built on compare-and-swap and free of I/O.
 
-A rule is a generator. It yields requests and gets the store's answers, so the simulation runs the same code as production.
-If a request gets no answer, the driver drops the generator and starts the rule again.
+Each operation is a generator, called a rule, that yields requests and receives the store's responses. This lets the
+simulation run the same code as production. If a request fails or times out, the task discards the generator and
+restarts the rule from the beginning.
 """

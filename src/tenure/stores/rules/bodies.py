@@ -1,7 +1,7 @@
-"""The contents of every kind of document, and their JSON form.
+"""The contents of each kind of document, and their JSON encoding.
 
-A body is a mutable dataclass whose fields hold immutable values, so a shallow copy is enough to edit it. A field that has its default
-value is not stored.
+A body is a mutable dataclass whose fields hold immutable values, so a shallow copy is safe to edit. Fields that have
+their default value are omitted from the JSON.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ Trust = Literal["trusted", "unproven", "lost"]
 
 
 class Stamp(NamedTuple):
-    """A period of time, such as a lease. ``Documents.left`` decides when it is over.
+    """A stored time interval, such as the duration of a lease. ``Documents.left`` determines when it has expired.
 
     Attributes:
-        id: new for each stamp, so that an observer can tell how long it has known this one.
-        seconds: the length of the period.
-        store: its end by the store's clock.
-        wall: its end by the wall clock of the process that wrote it.
+        id: a unique id, which lets a reader measure how long ago it first saw this stamp.
+        seconds: the length of the interval.
+        store: the end of the interval, according to the store's clock.
+        wall: the end of the interval, according to the writer's wall clock.
     """
 
     id: str
@@ -46,18 +46,19 @@ class Stamp(NamedTuple):
 
 
 class StoredHolder(NamedTuple):
-    """One lease on a name. PostgreSQL's ``tenure_fence`` reads ``token`` and ``ended``.
+    """One lease in a name's document. The PostgreSQL function ``tenure_fence`` depends on ``token`` and ``ended``.
 
     Attributes:
-        id: of the acquisition.
-        since: when it was granted, by the store's clock.
-        renew_every: the seconds between automatic renewals, or 0 if there are none.
-        client: lets a witness end the lease when the holder's process has died. Empty if it must not.
-        minimum: the ``min_lease_time``, which a witness must respect.
+        id: the acquisition id.
+        since: when the lease was granted, according to the store's clock.
+        renew_every: the seconds between automatic renewals, or 0 if the lease is not renewed automatically.
+        client: the id of the holder's process, which lets another process release the lease if the holder dies. It is
+            empty if early release is not allowed.
+        minimum: the ``min_lease_time``, which also applies when the lease of a dead process is released.
         writes: the keys of the records that the holder may be writing.
-        used: the holder has written this entry, which proves that the grant reached it.
-        revoked: the lease can no longer be extended.
-        ended: the lease was released, but occupies its slot until its ``min_lease_time`` is over.
+        used: whether the holder has updated this entry, which proves that it received the grant.
+        revoked: whether the lease was revoked, and can therefore no longer be extended.
+        ended: whether the lease was released. The entry keeps its slot until ``min_lease_time`` has passed.
     """
 
     id: str
@@ -85,14 +86,14 @@ class StoredWaiter(NamedTuple):
 
 
 class Unsettled(NamedTuple):
-    """A record write that a former holder may still make."""
+    """A record write by a former holder that may still be in flight."""
 
     key: str
     token: int
 
 
 class FormerHolder(NamedTuple):
-    """A lease that may still have fenced transactions open. They may be aborted when ``stamp`` is over."""
+    """An ended lease that may still have fenced transactions open. They may be aborted once ``stamp`` has expired."""
 
     token: int
     slot: int
@@ -101,7 +102,9 @@ class FormerHolder(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A candidate of a strategic election. ``id`` identifies its registration, and times are by the store's clock."""
+    """A candidate in a strategic election. ``id`` identifies the registration, and times come from the
+    store's clock.
+    """
 
     id: str
     node: str
@@ -117,9 +120,9 @@ class Candidate(NamedTuple):
 
 
 class StoredEvent(NamedTuple):
-    """Something that happened to a lease.
+    """An entry in a name's history, such as a grant or a release.
 
-    Events are most of a document but are rarely read, so each is stored as one line of text, which is built only once.
+    Events make up most of a document but are rarely read, so each is serialized once and stored as a string.
     """
 
     number: int
@@ -143,12 +146,13 @@ class StoredEvent(NamedTuple):
 
 
 class Incident(NamedTuple):
-    """An event that started an epoch, until it is decided whether it counts as a loss. See ``losses.py``.
+    """A crash, failover or restore that has not yet been classified as harmless or as a loss. See ``losses.py``.
 
     Attributes:
-        previous: the epoch that the root had before, or empty if there was no root.
-        loss: what may have been lost.
-        trust: a survivor can turn ``"unproven"`` into ``"trusted"``, and either of them into ``"lost"``.
+        previous: the epoch recorded in the root document before the event, or empty if there was no root document.
+        loss: the time range of the writes that may have been lost.
+        trust: whether all writes are believed to have survived. Evidence from a surviving process can change
+            ``"unproven"`` to ``"trusted"``, and either of those to ``"lost"``.
         examined_to: see ``EpochInfo``.
     """
 
@@ -161,12 +165,12 @@ class Incident(NamedTuple):
 
 @dataclass(slots=True)
 class Body:
-    """What every document has.
+    """The fields that are common to all documents.
 
     Attributes:
-        at: the time of the last write by the store's clock. It never decreases.
-        wall: the same time by the writer's wall clock.
-        streak: how many writes have followed each other without a pause. See ``contention.py``.
+        at: the time of the last write, according to the store's clock. It never decreases.
+        wall: the time of the last write, according to the writer's wall clock.
+        streak: the number of writes in quick succession, which is used to detect contention. See ``contention.py``.
     """
 
     at: float = 0.0
@@ -176,19 +180,19 @@ class Body:
 
 @dataclass(slots=True)
 class NameBody(Body):
-    """The state of one name.
+    """The holders, waiters, candidates and history of one lease name.
 
     Attributes:
-        token: of the newest grant.
-        epoch: the epoch whose grace period had ended when that grant was made.
-        turn: the time within which the first waiter must take a free slot.
-        revision: changes whenever the candidates do.
-        claimed: when a candidate first claimed the free name.
-        elected: the token of the last grant to a candidate.
-        revocations: the newest revocations by id, each with the tokens of the leases that it ended.
-        events: the newest events, as ``StoredEvent.line`` writes them.
-        newest_event: the number of the last event.
-        dropped_event: the number of the last event that no longer fits.
+        token: the fencing token of the most recent grant.
+        epoch: the epoch in which that grant was made, after its grace period had ended.
+        turn: the interval within which the first waiter must take a free slot.
+        revision: a number that changes whenever the candidates change.
+        claimed: when a candidate first tried to claim the free lease.
+        elected: the fencing token of the last grant to a candidate.
+        revocations: the tokens that each recent revocation affected, by revocation id.
+        events: the most recent events, in the format of ``StoredEvent.line``.
+        newest_event: the number of the most recent event.
+        dropped_event: the number of the last event that was dropped from ``events`` to make room.
     """
 
     token: int = 0
@@ -210,14 +214,16 @@ class NameBody(Body):
 
 @dataclass(slots=True)
 class RecordBody(Body):
-    """One record.
+    """The stored form of a record.
 
     Attributes:
-        value: in base64, or None if the record does not exist.
-        name: the name that the record is bound to.
-        token: of the lease under which it was written.
-        recent: the versions of the last writes by their ids, so that a writer whose answer was lost can find its write.
-        keep: a late write may expect this key to be absent, so the document must never be deleted.
+        value: the value in base64, or None if the record does not exist.
+        name: the lease name that the record is bound to.
+        token: the fencing token of the lease under which the record was written.
+        recent: the versions of the most recent writes, by write id. A writer whose response was lost uses this to find
+            out whether its write was applied.
+        keep: True if the document must never be deleted, because a delayed write that expects the key to be absent
+            could then succeed.
     """
 
     value: str | None = None
@@ -230,19 +236,19 @@ class RecordBody(Body):
 
 @dataclass(slots=True)
 class RootBody(Body):
-    """The store's current epoch, and the event that started it.
+    """The root document of a namespace, which describes the current epoch and the event that started it.
 
     Attributes:
-        grace: the length of a grace period, which all processes must agree on.
-        period: the grace period of this epoch.
-        cause: what ended the previous epoch, or None if no previous epoch is known.
-        began: when that happened. Numbers from this time on belong to this epoch.
-        suspect_since: writes between this time and ``began`` may be lost. 0 if the store cannot tell.
+        grace: the length of a grace period in seconds. All processes must use the same value.
+        period: the grace period of the current epoch.
+        cause: the kind of event that ended the previous epoch, or None if no previous epoch is known.
+        began: the time of that event. Tokens and versions generated after this time belong to the current epoch.
+        suspect_since: writes between this time and ``began`` may have been lost. It is 0 if the store cannot tell.
         database, timeline: see ``EpochInfo``.
         created: when the namespace was first used.
-        durability: what the store last promised in this epoch.
+        durability: the durability that the store last reported in this epoch.
         incidents: the events whose grace period has not ended yet.
-        losses: the earlier events that were not trusted.
+        losses: the earlier events that may have lost writes.
     """
 
     epoch: str = ""
@@ -261,7 +267,7 @@ class RootBody(Body):
 
 @dataclass(slots=True)
 class PriorityBody(Body):
-    """A request that the writers of another document pause for ``pause`` seconds at a time, until ``until``."""
+    """Asks the writers of another document to pause for ``pause`` seconds in each tick, up to the time ``until``."""
 
     until: float = 0.0
     pause: float = 0.0
@@ -303,10 +309,10 @@ _codec: Final[Callable[[Any], _Codec]] = functools.cache(_Codec)
 
 
 def _converters(hint: Any) -> tuple[_Convert | None, _Convert | None]:
-    """Return the functions that dump and load a value of this type. None means that JSON needs no conversion."""
+    """Return the functions that encode and decode a value of this type, or None where no conversion is needed."""
     origin = typing.get_origin(hint)
     if origin in (typing.Union, types.UnionType):
-        # None is always the default, so it is never stored.
+        # Optional fields default to None and defaults are not stored, so only the other type needs a converter.
         return _converters(typing.get_args(hint)[0])
     if origin is tuple:
         dump, load = _converters(typing.get_args(hint)[0])
@@ -332,14 +338,18 @@ def encode(body: Body, write_id: str) -> bytes:
 
 
 def decode(kind: type[B], key: str, value: bytes | None) -> B:
-    """Return the body of a document, which is empty if the key is absent. Raises ProtocolError."""
+    """Decode a document, or return an empty body if the key does not exist.
+
+    Raise ``ProtocolError`` if the document is corrupt or has an unsupported format.
+    """
     if value is None:
         return kind()
     try:
         whole = json.loads(value)
         if whole["format"] > FORMAT:
             raise ProtocolError(
-                f"the document {key!r} has the newer format {whole['format']}", "upgrade tenure in this process"
+                f"the document {key!r} was written by a newer version of tenure (format {whole['format']})",
+                "upgrade tenure in this process",
             )
         if whole["format"] < FORMAT:
             raise ProtocolError(
@@ -351,5 +361,5 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
     except (ValueError, TypeError, KeyError, RecursionError):
         pass
     raise ProtocolError(
-        f"the document {key!r} is damaged", "stop the processes that use it, then delete it from the store"
+        f"the document {key!r} is corrupt", "stop the processes that use it, then delete it from the store"
     )

@@ -1,4 +1,4 @@
-"""The candidates of a strategic election, which are kept in the document of their name."""
+"""The rules for the candidates of a strategic election, which are stored in the document of the lease name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
 from tenure.stores.rules.bodies import Candidate, NameBody
-from tenure.stores.rules.documents import EVERYBODY, Draft
+from tenure.stores.rules.documents import WAKE_ALL, Draft
 from tenure.stores.rules.grants import Refusal
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, check_room
@@ -15,7 +15,7 @@ from tenure.stores.rules.requests import Rule
 
 
 class Description(NamedTuple):
-    """What a candidate says about itself. It is a copy, because the caller may change its metadata later."""
+    """An immutable copy of a candidate's details, taken because the application may modify its metadata later."""
 
     node: str
     weight: float
@@ -34,13 +34,15 @@ def find(body: NameBody, node: str) -> Candidate | None:
 def register(
     rules: LeaseRules, name: str, candidate: Description, ttl_s: float, registration: str, only_if_absent: bool
 ) -> Rule[bool]:
-    """Returns False if ``only_if_absent`` is set, and another registration has this node id."""
+    """Register or renew a candidate. Return False if ``only_if_absent`` is set and the node id is already
+    registered.
+    """
     documents = rules.documents
     node, weight, rank, metadata = candidate
 
     def edit(draft: Draft[NameBody]) -> bool:
         body = draft.body
-        rules.names.tidy(body)
+        rules.names.prune(body)
         found = find(body, node)
         if found is None:
             check_room(draft, GROWTH_MAX_BYTES)
@@ -65,13 +67,13 @@ def unregister(rules: LeaseRules, name: str, node: str) -> Rule[None]:
         if find(body, node):
             body.candidates = tuple(each for each in body.candidates if each.node != node)
             rules.names.revise(body)
-            draft.wake = EVERYBODY if body.candidates and not body.holders else ""
+            draft.wake = WAKE_ALL if body.candidates and not body.holders else ""
 
     yield from rules.names.change(name, edit)
 
 
 def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
-    """The candidates of a document that was tidied."""
+    """Return the candidates in a document. Expired entries must already have been removed."""
     infos = tuple(
         CandidateInfo(
             each.node, each.weight, each.rank, arguments.read_metadata(each.metadata.encode()), each.since,
@@ -84,7 +86,9 @@ def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
 
 
 def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameBody]) -> Refusal | None:
-    """Refuse a claim unless the candidates are still those that the strategy saw, and those before it have had their time."""
+    """Reject a claim if the candidates have changed since the strategy ran, or if higher-ranked ones still
+    have time.
+    """
     body = draft.body
     if (body.revision, len(body.candidates)) != (seen.revision, len(seen)):
         return Refusal("held")

@@ -1,9 +1,9 @@
-"""Lets a distant caller change a document that a nearer one rewrites all the time.
+"""Keeps a high-latency client from starving when a nearby client constantly rewrites the same document.
 
-With compare-and-swap alone, the distant caller always loses, because the document has changed again before its swap arrives. So a
-caller that keeps losing asks for priority in a second document, which has no such traffic. The writers of a busy document read that
-request once per tick, and pause at the start of each tick while it lasts. All of them count ticks by the same clock, so their pauses
-overlap. Safety does not depend on any of this.
+With compare-and-swap alone, the distant client always loses, because the document changes again before its swap
+arrives. A client that keeps losing therefore writes a priority request to a second, uncontended document. The writers
+of a busy document read that request once per tick, and pause at the start of each tick while it is active. All
+processes derive the ticks from the same clock, so their pauses overlap. This affects only fairness, not safety.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from tenure.stores.store import Seen
 
 PRIORITY: Final = "p/"
 TICK_S: Final = 0.25
-# A document is busy after so many writes with less than GAP_S between them.
+# A document counts as busy after this many consecutive writes that are less than ``GAP_S`` apart.
 BUSY_STREAK: Final = 8
 GAP_S: Final = 0.3
-# A caller asks for priority when it has lost so many swaps in a row, and has been trying for this long.
+# A client requests priority once this many swaps in a row have failed and it has been trying for ``PATIENCE_S``.
 LOSSES: Final = 3
 PATIENCE_S: Final = 0.15
-# The pause must cover a swap that was already in flight, the caller's next refused swap, and the swap that succeeds.
+# The pause must cover three round trips: a swap that is already in flight, the client's next rejected swap, and its
+# successful one.
 PAUSE_ROUND_TRIPS: Final = 3
 PAUSE_MAX_S: Final = 1.0
 _ABSENT: Final = Seen(None, None, None)
@@ -29,14 +30,14 @@ _ABSENT: Final = Seen(None, None, None)
 
 @dataclass(slots=True)
 class Race:
-    """One caller's attempts to change one document. Times are by its monotonic clock.
+    """Tracks one client's attempts to update a contended document. Times come from the monotonic clock.
 
     Attributes:
-        pause_max_s: how long this caller can still afford to pause for others.
-        round_trip_s: how long its last refused swap took.
-        asked_until: when its request for priority ends.
-        request: the document of that request, as far as it is known.
-        checked: it has read the requests of others.
+        pause_max_s: how long this client can still afford to pause for others.
+        round_trip_s: how long its last rejected swap took.
+        asked_until: when its priority request expires.
+        request: the last known state of the priority document.
+        checked: whether it has already checked for other clients' priority requests.
     """
 
     pause_max_s: float = PAUSE_MAX_S

@@ -1,4 +1,4 @@
-"""How documents are read and changed, and when a period that one of them records is over."""
+"""Reads and updates documents with compare-and-swap, and determines when a stored interval has expired."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, c
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
-from tenure.stores.rules.requests import Passenger, Rule, Scan, Sleep, Together, Turn
+from tenure.stores.rules.requests import QueuedEdit, Rule, Scan, Sleep, Together, Turn
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
 
 ROOT: Final = "root"
-# The ``wake`` of a write that concerns all waiters and holders.
-EVERYBODY: Final = "*"
+# The notification payload that wakes all waiters and holders of a name.
+WAKE_ALL: Final = "*"
 NUMBERS_PER_S: Final = 1 << 21
-# By how much both wall clocks must be past the end of a period.
+# A safety margin: both wall clocks must be this far past the end of an interval before it counts as expired.
 SLACK_S: Final = 1.0
-# A reading of the store's clock that is older than this is taken again.
+# The store's clock is read again if the last reading is older than this.
 READING_S: Final = 60.0
 CACHED_MAX: Final = 512
 STAMPS_MAX: Final = 50_000
 UNANSWERED_KEPT: Final = 16
-# So many edits share a swap. More would keep the I/O thread from its timers for too long.
+# The maximum number of edits in one swap. Applying more would delay the timers on the I/O thread.
 COMBINED_MAX: Final = 128
-# Combined edits must not grow a document beyond this size, because each of them has only checked the room for itself.
+# The size limit for a swap that combines several edits. It is needed because each edit checks the available space
+# without accounting for the others.
 COMBINED_MAX_BYTES: Final = 160 * 1024
 _RENEWALS_ADD_BYTES: Final = 1024
 
@@ -39,7 +40,7 @@ T = TypeVar("T")
 
 
 class Clocks(Protocol):
-    """The monotonic clock, the wall clock and the random numbers of one process."""
+    """A process's monotonic clock, wall clock and source of random ids."""
 
     @property
     def clock(self) -> Callable[[], float]: ...
@@ -48,11 +49,11 @@ class Clocks(Protocol):
 
 
 class Blocked(Exception):
-    """The store refused a swap because a former holder's fenced transaction is still open."""
+    """The store rejected a swap because a former holder's fenced transaction is still open."""
 
 
 def refused(detail: str, hint: str) -> Unavailable:
-    """The error for a call that the rules refuse. The store has answered, so it is not an outage."""
+    """Build an ``Unavailable`` error that does not count as an outage, because the store itself is responding."""
     error = Unavailable(detail, hint)
     error.answered = True
     return error
@@ -67,9 +68,9 @@ def _remember(cache: OrderedDict[str, T], key: str, value: T) -> None:
 
 @dataclass(slots=True)
 class Draft(Generic[B]):
-    """A document while a rule edits it. It is written if ``body`` has changed, or with ``force``.
+    """A document that is being edited. It is written back only if ``body`` has changed or ``force`` is set.
 
-    See ``Document`` for ``wake``, ``durable`` and ``fences``.
+    See ``Document`` for the meaning of ``wake``, ``durable`` and ``fences``.
     """
 
     body: B
@@ -82,7 +83,14 @@ class Draft(Generic[B]):
 
 @dataclass(slots=True)
 class Changed(Generic[B, T]):
-    """What an edit returned, the body afterwards (read only), the store's epoch, and a time before the swap was sent."""
+    """The result of ``Documents.change``.
+
+    Attributes:
+        value: the return value of the edit function.
+        body: the document after the edit. It must not be modified.
+        epoch: the store's epoch.
+        began: a monotonic time from before the swap was sent.
+    """
 
     value: T
     body: B
@@ -90,14 +98,14 @@ class Changed(Generic[B, T]):
     began: float
 
 
-class _Edit(Passenger):
-    """One caller's edit, from when it begins to wait until it has its result or its error.
+class _Edit(QueuedEdit):
+    """An edit that is waiting to be applied to a document, and eventually its result or error.
 
     Attributes:
-        carrier: the edit whose task sends this one.
+        carrier: the edit whose task has included this one in its swap.
     """
 
-    carrier: _Edit | None = None
+    combiner: _Edit | None = None
     error: Exception | None = None
     result: Changed[Any, Any]
 
@@ -106,13 +114,13 @@ class _Edit(Passenger):
         self.pause_max_s = pause_max_s
 
     def finish(self, result: Changed[Any, Any], error: Exception | None) -> None:
-        self.result, self.error, self.done, self.carrier = result, error, True, None
+        self.result, self.error, self.done, self.combiner = result, error, True, None
         if self.on_done is not None:
             self.on_done()
 
 
 class _Outcome(NamedTuple):
-    """What an edit did to one version of a document. It counts only if that version turns out to be the current one."""
+    """The effect of an edit on one version of a document. It is discarded if that version turns out to be stale."""
 
     value: object
     error: Exception | None
@@ -121,7 +129,7 @@ class _Outcome(NamedTuple):
 
 
 def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Outcome]]:
-    """Run the edits one after the other. The combined draft has ``force`` if it must be written."""
+    """Apply the edits in order. ``force`` is set on the combined draft if it needs to be written."""
     combined, outcomes = Draft(body, seen, durable=False), []
     for edit in edits:
         draft = Draft(copy(combined.body), seen)
@@ -134,25 +142,26 @@ def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Out
             combined.body, combined.force = draft.body, True
             combined.durable |= draft.durable
             combined.fences += draft.fences
-            if draft.wake and combined.wake != EVERYBODY:
+            if draft.wake and combined.wake != WAKE_ALL:
                 combined.wake = draft.wake
         outcomes.append(_Outcome(value, None, writes, bool(draft.fences)))
     return combined, outcomes
 
 
 class Documents:
-    """What one process knows about the documents and the store's clock.
+    """One process's access to the documents, with its cache and its estimate of the store's clock.
 
     Args:
         clock_step, reuses_versions: see ``Store``.
-        trust_clocks: whether two wall clocks that agree may end a period.
+        trust_clocks: whether an interval may be treated as expired when the store's clock and the local clock both say
+            so.
 
     Attributes:
-        epoch: of the last answer, or None before the first one.
-        on_epoch: called when an answer shows a different epoch than the one before it.
-        epoch_changes: how often that has happened.
-        write_log: this process's last durable writes.
-        records: the records that this process has seen recently.
+        epoch: the epoch of the last response, or None before the first one.
+        on_epoch: a callback that runs when a response has a different epoch than the previous one.
+        epoch_changes: the number of times that the epoch has changed.
+        write_log: this process's most recent durable writes.
+        records: a cache of the records that this process has seen recently.
     """
 
     def __init__(self, clocks: Clocks, clock_step: float, trust_clocks: bool, reuses_versions: bool = False) -> None:
@@ -168,10 +177,10 @@ class Documents:
         self.records = RecordCache(enabled=not reuses_versions)
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
-        # By key, the versions that swaps without an answer were meant to replace.
+        # For each key, the versions that were expected by swaps whose outcome is still unknown.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
         self._over_at: OrderedDict[str, float] = OrderedDict()
-        # By key: the last tick in which this process checked for a request for priority, and until when it pauses.
+        # For each key, the last tick in which this process checked for a priority request, and when its pause ends.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
         # The store's clock lies between ``clock() + _least`` and ``clock() + _most``.
         self._least = self._most = 0.0
@@ -181,27 +190,33 @@ class Documents:
     # Time.
 
     def store_time(self) -> float:
-        """The store's clock, rounded down."""
+        """Return a lower bound for the current time on the store's clock."""
         return self.clock() + self._least
 
     def likely_store_time(self) -> float | None:
-        """The best estimate of the store's clock, which a late answer does not set back. None before the first reading."""
+        """Return the best estimate of the store's clock, or None if it has not been read yet.
+
+        Unlike ``store_time``, this estimate is not pulled back by a delayed response.
+        """
         return None if self._likely is None else self.clock() + self._likely
 
     def reading_age(self) -> float:
-        """Seconds since the store's clock was last read. It is infinite before the first reading."""
+        """Return the seconds since the store's clock was last read, or infinity if it has not been read yet."""
         return self.clock() - self._read_at
 
     def time_in(self, body: Body) -> float:
-        """The store's clock, but not before the document's last write."""
+        """Return the time on the store's clock, but no earlier than the document's last write."""
         return max(body.at, round(self.store_time(), 6))
 
     def number_after(self, last: int) -> int:
-        """A token or a version. It is at least the store's clock, so it also exceeds numbers that were lost or swept."""
+        """Return a fencing token or version that is greater than ``last``.
+
+        The number is derived from the store's clock, so it also exceeds earlier numbers that were lost or deleted.
+        """
         return max(last + 1, int(self.store_time() * NUMBERS_PER_S))
 
     def stamp(self, seconds: float) -> Stamp:
-        """A period that starts now."""
+        """Return an interval that starts now."""
         now = self.clock()
         by_store = now + self._most + (now - self._read_at) * CLOCK_DRIFT + seconds
         return Stamp(
@@ -209,9 +224,10 @@ class Documents:
         )
 
     def left(self, stamp: Stamp) -> float:
-        """Seconds until a stamp that the store has shown is certainly over.
+        """Return the seconds until an interval that was read from the store has definitely expired.
 
-        It is over once this process has known it for its whole duration, or once both wall clocks say so. One wrong clock only delays that.
+        An interval expires when its full duration has passed since this process first saw it, or when both the store's
+        clock and the local wall clock are past its end. A single wrong clock can therefore only delay the expiry.
         """
         now = self.clock()
         if stamp.id in self._over_at:
@@ -227,11 +243,11 @@ class Documents:
         return max(by_store, by_wall) + SLACK_S if self._trust_clocks else float("inf")
 
     def approximate_time(self) -> float:
-        """A time that all processes roughly agree on. Use it to schedule requests, and never for safety."""
+        """Return a time that all processes roughly agree on. It is suitable for scheduling, but not for safety."""
         return self.wall() if self._clock_step else self.store_time()
 
     def approximate_age(self, by_store: float, by_wall: float) -> float:
-        """Seconds since a moment that a document records by both clocks. See ``approximate_time``."""
+        """Return the approximate age in seconds of a timestamp that was recorded with both clocks."""
         return self.approximate_time() - (by_wall if self._clock_step else by_store)
 
     # Requests.
@@ -241,9 +257,10 @@ class Documents:
         self.write_log.sending(now)
         return now
 
-    def _note(self, seen: Seen, sent: float) -> None:
+    def _observe(self, seen: Seen, sent: float) -> None:
         if seen.now is not None and sent >= self._read_at:
-            # A reading is as old as its request: the process may have been paused since, and a token from it would be too low.
+            # Date the reading from when the request was sent. The process may have been paused since then, and treating
+            # a stale reading as fresh would produce tokens that are too low.
             self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
             self._read_at = sent
             before = self.wall() - self.clock() if self._likely is None else self._likely
@@ -257,7 +274,7 @@ class Documents:
     def read(self, key: str) -> Rule[Seen]:
         sent = self._sending()
         seen: Seen = yield Read(key)
-        self._note(seen, sent)
+        self._observe(seen, sent)
         return seen
 
     def get(self, kind: type[B], key: str) -> Rule[B]:
@@ -266,7 +283,7 @@ class Documents:
     def swap(self, request: Swap) -> Rule[tuple[bool, Seen]]:
         sent = self._sending()
         answer: tuple[bool, Seen] = yield request
-        self._note(answer[1], sent)
+        self._observe(answer[1], sent)
         if answer[0]:
             self.write_log.swapped(request, answer[1], self.clock())
         return answer
@@ -274,20 +291,20 @@ class Documents:
     def read_all(self, keys: Sequence[str]) -> Rule[list[Seen]]:
         sent = self._sending()
         answers: list[Seen] = yield Together(tuple(map(Read, keys)))
-        self._note(answers[-1], sent)
+        self._observe(answers[-1], sent)
         return answers
 
     def swap_all(self, requests: Sequence[Swap]) -> Rule[list[tuple[bool, Seen]]]:
         sent = self._sending()
         answers: list[tuple[bool, Seen]] = yield Together(tuple(requests))
         for request, (swapped, seen) in zip(requests, answers, strict=True):
-            self._note(seen, sent)
+            self._observe(seen, sent)
             if swapped:
                 self.write_log.swapped(request, seen, self.clock())
         return answers
 
     def write(self, key: str, draft: Draft[B], grow_to: int = DOCUMENT_MAX_BYTES) -> Swap:
-        """Return the swap that replaces the document which the draft was made from."""
+        """Build the swap that replaces the draft's original document with the edited one."""
         body = draft.body
         body.streak = min(body.streak + 1, BUSY_STREAK) if self._just_written(body) else 0
         body.at, body.wall = self.time_in(body), round(self.wall(), 3)
@@ -295,7 +312,8 @@ class Documents:
         value = encode(body, write_id)
         if len(value) > min(DOCUMENT_MAX_BYTES, max(grow_to, len(draft.seen.value or b"") + _RENEWALS_ADD_BYTES)):
             raise refused(
-                f"the document {key!r} would exceed {DOCUMENT_MAX_BYTES} bytes", "use less metadata, or several names"
+                f"the document {key!r} would exceed the limit of {DOCUMENT_MAX_BYTES} bytes",
+                "use less metadata, or split the group over several names",
             )
         token, holder = 0, ""
         if isinstance(body, NameBody):
@@ -310,51 +328,54 @@ class Documents:
         sent = self.clock()
         page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
         if (first := next(iter(page[0].values()), None)) is not None and first.epoch:
-            self._note(first, sent)
+            self._observe(first, sent)
         return page
 
     def change(
         self, kind: type[B], key: str, edit: Callable[[Draft[B]], T], pause_max_s: float = PAUSE_MAX_S
     ) -> Rule[Changed[B, T]]:
-        """Read, edit and swap until the swap succeeds. A cached document may lead to a swap, but never to an answer.
+        """Apply ``edit`` to a document and write it back, retrying until the compare-and-swap succeeds.
 
-        The edits that wait for one document are combined into one swap, so their number does not add round trips. An edit may run
-        several times, also after a swap that contained it has landed without an answer.
+        A cached document may be used to attempt a swap, but a result is only returned once the store has confirmed it.
+        Concurrent edits of the same document are combined into one swap, so they add no round trips. ``edit`` may be
+        called several times, even after a swap that included it was applied but its response was lost.
 
-        Raises Blocked, or what ``edit`` raises. See ``Race`` for ``pause_max_s``.
+        Raise ``Blocked``, or any exception that ``edit`` raises. See ``Race`` for ``pause_max_s``.
         """
-        mine = _Edit(edit, pause_max_s)
+        own_edit = _Edit(edit, pause_max_s)
         waiting = self._waiting.setdefault(key, {})
-        waiting[mine] = None
+        waiting[own_edit] = None
         try:
-            yield Turn(key, mine)
+            yield Turn(key, own_edit)
         finally:
-            mine.carrier = None
-            del waiting[mine]
+            own_edit.combiner = None
+            del waiting[own_edit]
             if not waiting:
                 del self._waiting[key]
-        if not mine.done:
-            mine.carrier = mine
-            yield from self._carry(kind, key, [mine, *self._board(key, mine, COMBINED_MAX - 1)])
-        if mine.error is not None:
-            raise mine.error
-        return mine.result
+        if not own_edit.done:
+            own_edit.combiner = own_edit
+            yield from self._write_combined(kind, key, [own_edit, *self._claim_edits(key, own_edit, COMBINED_MAX - 1)])
+        if own_edit.error is not None:
+            raise own_edit.error
+        return own_edit.result
 
-    def _board(self, key: str, carrier: _Edit, room: int) -> list[_Edit]:
-        """Take over the waiting edits, including those of an earlier carrier, which has failed or hangs."""
-        waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.carrier is not carrier)
+    def _claim_edits(self, key: str, combiner: _Edit, room: int) -> list[_Edit]:
+        """Claim up to ``room`` waiting edits for this task's swap, including those claimed by a failed or
+        stuck task.
+        """
+        waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.combiner is not combiner)
         edits = list(itertools.islice(waiting, room))
         for each in edits:
-            each.carrier = carrier
+            each.combiner = combiner
         return edits
 
-    def _carry(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
-        """Finish the first edit, and the others for as long as they belong to it."""
-        mine = edits[0]
+    def _write_combined(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
+        """Write the edits in a combined swap, retrying until each is finished or has been claimed by another task."""
+        own_edit = edits[0]
         seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
         before = cached if isinstance(cached, kind) else None
         race, fresh = Race(min([each.pause_max_s for each in edits])), False
-        while edits := [each for each in edits if each.carrier is mine and not each.done]:
+        while edits := [each for each in edits if each.combiner is own_edit and not each.done]:
             if self.reading_age() > READING_S:
                 seen, before, fresh = (yield from self.read(key)), None, True
                 continue
@@ -362,10 +383,11 @@ class Documents:
             before = before or decode(kind, key, seen.value)
             draft, outcomes = _apply(edits, before, seen)
             if not draft.force and seen.version in self._unanswered.get(key, ()):
-                # A swap of this version may still land, and contradict these outcomes. A new version prevents that.
+                # An earlier swap that expects this version may still be applied, which would invalidate these results.
+                # Writing a new version makes that swap fail.
                 draft = Draft(copy(before), seen, force=True)
             if draft.force:
-                if (yield from self.give_way(key, before, race)):
+                if (yield from self.pause_for_priority(key, before, race)):
                     fresh = False
                     continue
                 try:
@@ -380,7 +402,7 @@ class Documents:
             elif not (done := fresh):
                 seen = yield from self.read(key)
             for each, outcome in zip(edits, outcomes, strict=True):
-                if each.carrier is mine and (done or (seen.blocked and outcome.fenced)):
+                if each.combiner is own_edit and (done or (seen.blocked and outcome.fenced)):
                     each.finish(
                         Changed(outcome.value, draft.body, seen.epoch, began), outcome.error if done else Blocked()
                     )
@@ -388,17 +410,21 @@ class Documents:
                 entry: tuple[Seen, Body] = (seen, draft.body)
                 _remember(self._cache, key, entry)
             late = []
-            if draft.force and not done and not mine.done:
-                # A task that was overtaken waits for its turn again, instead of racing against its own process.
+            if draft.force and not done and not own_edit.done:
+                # If this task was overtaken, it queues up again instead of competing with another task in the same
+                # process.
                 yield Turn(key)
-                # A renewal must not have to wait until this race is over. But the answer is older than the edits that join now.
-                late = self._board(key, mine, COMBINED_MAX - len(edits))
+                # Include the edits that have arrived since, so that a renewal does not have to wait for these retries.
+                # The last response predates those edits, so it cannot confirm their results.
+                late = self._claim_edits(key, own_edit, COMBINED_MAX - len(edits))
             edits += late
             race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
             seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
-        """If no answer comes, the rule is dropped, and the swap stays on record as unanswered."""
+        """Send a swap and track it. If no response arrives, the rule is discarded and the swap stays in
+        ``_unanswered``.
+        """
         versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
         _remember(self._unanswered, swap.key, versions)
         versions.append(swap.version)
@@ -413,13 +439,16 @@ class Documents:
             del self._unanswered[swap.key]
         return answer
 
-    # Contention: see ``contention.py``.
+    # Contention handling. See ``contention.py``.
 
     def _just_written(self, body: Body) -> bool:
         return self.approximate_age(body.at, body.wall) < GAP_S
 
-    def give_way(self, key: str, body: Body, race: Race) -> Rule[bool]:
-        """Before a swap of a busy document, pause if another caller has asked for priority. Returns whether time has passed."""
+    def pause_for_priority(self, key: str, body: Body, race: Race) -> Rule[bool]:
+        """Pause before writing a busy document if another client has requested priority.
+
+        Return whether this method paused or made a request, in which case the document may have changed.
+        """
         if body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
             return False
         now, tick = self.clock(), self.approximate_time() // TICK_S * TICK_S
@@ -438,7 +467,7 @@ class Documents:
         return True
 
     def compete(self, swap: Swap, race: Race) -> Rule[tuple[bool, Seen]]:
-        """Send a swap. If the caller keeps losing, a request for priority travels with it."""
+        """Send a swap, together with a priority request if this client's swaps keep being rejected."""
         sent = self.clock()
         if sent < race.asked_until or not race.starving(sent):
             answer = yield from self.swap(swap)
@@ -448,7 +477,7 @@ class Documents:
             request = self.write(key, Draft(body, race.request, durable=False))
             answer, (asked, race.request) = yield from self.swap_all([swap, request])
             if not asked:
-                # Another caller may have asked for about as much.
+                # Another client may already have requested a similar pause, which serves this client too.
                 other = decode(PriorityBody, key, race.request.value)
                 lasts_s = other.until - self.approximate_time()
                 asked = 0 < lasts_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.needs_s / 2
@@ -459,7 +488,7 @@ class Documents:
 
     def _check_priority(self, key: str, tick: float) -> Rule[None]:
         body = yield from self.get(PriorityBody, PRIORITY + key)
-        # A request that lasts longer than any can was written by a wrong clock.
+        # Ignore a request that expires impossibly far in the future, because its writer's clock must be wrong.
         active = 0 < body.until - tick <= 2 * TICK_S + PAUSE_MAX_S
         pause_s = tick + body.pause - self.approximate_time() if active else 0.0
         _remember(self._checked, key, (tick, self.clock() + min(pause_s, PAUSE_MAX_S)))

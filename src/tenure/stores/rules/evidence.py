@@ -1,4 +1,4 @@
-"""What a process that survives a crash or a failover of the store knows about its own last writes."""
+"""Remembers a process's recent writes, so that it can check after a crash or failover whether the store lost them."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Final, NamedTuple
 
 from tenure.stores.store import Seen, Swap
 
-# Per kind of document, so that a burst of record writes cannot displace the last renewal of a lease.
+# This limit applies to each kind of document, so that a burst of record writes cannot evict the last lease renewal.
 WRITES_KEPT: Final = 8
 EVIDENCE_KEPT: Final = 4
 
 
 class Confirmed(NamedTuple):
-    """A durable write that the store has confirmed.
+    """A durable write that the store has acknowledged.
 
     Attributes:
-        store_time: when the store made the write, by its own clock.
-        confirmed_at: when the answer arrived, by the monotonic clock.
+        store_time: when the write was made, according to the store's clock.
+        confirmed_at: when the response arrived, according to the monotonic clock.
     """
 
     key: str
@@ -31,8 +31,8 @@ class Evidence:
     """A process's last durable writes in an epoch that has ended.
 
     Attributes:
-        outage_at: when the process sent the first request that this epoch did not answer, by the monotonic clock.
-        found: what the keys held after the event, once they have been read.
+        outage_at: the monotonic time of the first request that received no response in that epoch.
+        found: the state of the written keys after the event, or None until they have been read.
     """
 
     epoch: str
@@ -42,7 +42,7 @@ class Evidence:
 
 
 class WriteLog:
-    """Follows the requests of one process, and adds to ``evidence`` whenever an epoch ends."""
+    """Tracks one process's recent writes, and moves them to ``evidence`` when the epoch changes."""
 
     def __init__(self) -> None:
         self.evidence: list[Evidence] = []

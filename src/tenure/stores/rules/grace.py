@@ -1,8 +1,9 @@
 """Epochs and the grace period.
 
-After an event in which the store may have lost writes, nothing is granted until every holder that it may have lost has written itself
-back or stopped. The document ``root`` records the event: see ``RootBody``. The same period gives surviving processes
-the time to report missing writes: see ``losses.py``.
+A new epoch starts with every event in which the store may have lost writes, such as a crash or a failover. No leases
+are granted during the grace period that follows, so that any holder whose lease was lost has time to restore it or to
+stop. Surviving processes use the same period to report missing writes (see ``losses.py``). The event is recorded in the
+``root`` document (see ``RootBody``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
 from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
 
 _Needs = Literal["description"] | Evidence | None
-"""What must be read before an edit of the root can finish: the description of the epoch, or the keys of some evidence."""
+"""The data to fetch before an edit of the root document can finish: the epoch's details, or the keys in an
+``Evidence``.
+"""
 
 
 def _cause(before: RootBody, info: EpochInfo) -> Cause:
@@ -33,14 +36,14 @@ def _cause(before: RootBody, info: EpochInfo) -> Cause:
 
 
 class Grace:
-    """One process's view of the grace period.
+    """Tracks the grace period for one process.
 
     Args:
-        durability: returns the current ``Store.durability``.
+        durability: a function that returns the current ``Store.durability``.
 
     Attributes:
-        root: the root as this process last found it.
-        cleared: the last epoch whose grace period is over.
+        root: the root document as this process last saw it.
+        cleared: the most recent epoch whose grace period has ended.
     """
 
     def __init__(
@@ -52,11 +55,11 @@ class Grace:
         self.cleared: str | None = None
         self._durability = durability
         self._recorded_durability: Durability | None = None
-        # The losses up to the epoch ``cleared``, and the value of ``Documents.epoch_changes`` for which they are complete.
+        # The value of ``Documents.epoch_changes`` for which the list of losses is complete, and that list.
         self._known: tuple[int, tuple[Loss, ...]] = (-1, ())
 
     def trust_s(self, epoch: str) -> float:
-        """For how long a holder may trust a confirmed write, which the store may lose the next moment."""
+        """Return how many seconds a holder may rely on an acknowledged write, given that the store could lose it."""
         return self.grace_s if epoch and self.grace_s else float("inf")
 
     def began_ms(self, number: int) -> int:
@@ -64,14 +67,14 @@ class Grace:
         return round(self.root.began * 1000) if number >= int(self.root.began * NUMBERS_PER_S) else 0
 
     def left(self) -> Rule[float]:
-        """Return the seconds until names can be granted. After 0, they can be granted in the epoch ``cleared``."""
+        """Return the seconds left in the grace period. If this is 0, leases can be granted in the epoch ``cleared``."""
         documents = self._documents
         if documents.epoch is None:
             yield from documents.read(ROOT)
         if documents.epoch == "":
             self.cleared = ""
         if documents.epoch != self.cleared:
-            # Of many concurrent callers, only the first has to consult the root.
+            # Serialize concurrent tasks, so that only the first one has to read the root document.
             yield Turn(ROOT)
         while documents.epoch != self.cleared:
             done = yield from self._record_epoch(skip=False)
@@ -92,7 +95,8 @@ class Grace:
 
     def known_losses(self) -> tuple[Loss, ...] | None:
         """See ``Backend.known_losses``."""
-        # The epochs are counted instead of compared, because a late answer from the old epoch can follow one from the new epoch.
+        # Compare the number of epoch changes instead of the epochs, because a delayed response from the old epoch can
+        # arrive after a response from the new one.
         epoch_changes, known = self._known
         return known if epoch_changes == self._documents.epoch_changes else None
 
@@ -108,19 +112,25 @@ class Grace:
         return self._known[1]
 
     def skip(self) -> Rule[None]:
-        """Take an operator's word that nobody holds a lease: set ``grace``, and end the period of a store that looks new."""
+        """Store the ``grace`` setting, and end the grace period if the store appears to be new.
+
+        This is only safe if an operator has confirmed that no process holds a lease.
+        """
         if (yield from self._documents.read(ROOT)).epoch:
             yield from self._record_epoch(skip=True)
 
     def record_durability(self) -> Rule[None]:
-        """Keep ``RootBody.durability`` up to date. Call this after the store's promises were refreshed."""
+        """Update ``RootBody.durability``. Call this after refreshing the store's guarantees."""
         if self.root.timeline and self._must_record(self._durability()):
-            # The new settings may be those of a new epoch, which this read reveals.
+            # Read first, because the settings may have changed due to a failover that this process has not noticed yet.
             yield from self._documents.read(ROOT)
             yield from self._record_epoch(skip=False)
 
     def _must_record(self, durability: Durability) -> bool:
-        """Settings can differ between roles, so a process without durability keeps correcting what the others have recorded."""
+        """Return whether to write ``durability`` to the root document.
+
+        Settings can differ between database roles, so a process with no durability always overwrites the value.
+        """
         return durability != self._recorded_durability or durability == "none"
 
     def _record_epoch(self, skip: bool) -> Rule[Changed[RootBody, _Needs]]:
@@ -141,23 +151,25 @@ class Grace:
         root, documents = draft.body, self._documents
         if root.grace not in (None, self.grace_s) and not skip:
             raise UsageError(
-                f"this store is used with grace={root.grace:g}, and this process has grace={self.grace_s:g}",
-                "give all processes the same value. To change it, stop them all and run tenure init with the new URL",
+                f"this process uses grace={self.grace_s:g}, but the store is set up with grace={root.grace:g}",
+                "use the same value in all processes. To change it, stop them all and run tenure init with the new URL",
             )
         if root.epoch != draft.seen.epoch:
             if info.epoch != draft.seen.epoch:
                 return "description"
             self._begin_epoch(root, info, durability)
         root.grace = self.grace_s
-        # A cached root may be from the previous epoch, whose durability must stay as it was before the event.
+        # A cached root document may be from the previous epoch, whose durability must remain as it was before the
+        # event.
         if draft.seen.epoch == documents.epoch and self._must_record(durability):
             root.durability = durability
         losses.report_emptied(root, self.root.created)
         for evidence in documents.write_log.evidence:
-            if not losses.testify(root, evidence):
+            if not losses.apply_evidence(root, evidence):
                 return evidence
         if root.period and root.period.seconds and (documents.left(root.period) <= 0 or (skip and not root.cause)):
-            # Later processes then need neither to watch the period again nor to have a correct clock.
+            # Mark the period as finished, so that later processes do not have to wait for it again or rely on their
+            # clocks.
             root.period = documents.stamp(0.0)
         if root.period and not root.period.seconds:
             losses.decide(root)
@@ -169,7 +181,8 @@ class Grace:
         losses.open_incident(root, info, now, durability)
         root.began = 0.0 if first else now if info.began is None else min(now, info.began)
         root.suspect_since = min(root.began, info.last_write or 0.0)
-        # The period starts now even if the event was long ago, because only the store's clock says when that was.
+        # Start the grace period now even if the event seems long past, because that time comes only from the store's
+        # clock, which may be wrong.
         root.period = self._documents.stamp(0.0 if first else self.grace_s)
         root.epoch, root.database, root.timeline = info.epoch, info.database, info.timeline
         root.created, root.durability = root.created or now, durability

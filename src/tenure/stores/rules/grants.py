@@ -1,4 +1,4 @@
-"""Acquiring a name. A grant is one swap of the name's document."""
+"""The rules for acquiring a lease. A grant is a single compare-and-swap on the name's document."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ from typing import Final, Literal, NamedTuple
 from tenure.core.arguments import AcquireSpec
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredHolder, StoredWaiter
-from tenure.stores.rules.documents import EVERYBODY, Blocked, Draft
+from tenure.stores.rules.documents import WAKE_ALL, Blocked, Draft
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
 from tenure.stores.rules.requests import EndTransactions, Rule
 
-# A grant that is confirmed later than this is given back. Its swap may have created a document that was used and swept meanwhile.
+# A grant that takes longer than this to be confirmed is withdrawn. While its swap was delayed, the document may have
+# been created, used and deleted again, so its token could be too low.
 CONFIRM_S: Final = 60.0
-# A waiter polls this long after a renewal is due, but leaves at least the other time between two polls.
+# A waiter polls this long after the holder's renewal is due, but leaves at least ``POLL_GAP_S`` between polls.
 RENEWAL_LAG_S: Final = 0.03
 POLL_GAP_S: Final = 0.1
 
 
 class Refusal(NamedTuple):
-    """Why an attempt brought no lease, and after how many seconds the caller should try again.
+    """The reason that an attempt did not acquire the lease, and the seconds to wait before the next attempt.
 
     Attributes:
-        why: ``"queue"``: a slot is free, but the first waiter has until the stamp ``turn`` to take it. ``"fenced"``: a slot is free,
-            but a former holder's transaction is still open. ``"again"``: the attempt decided nothing.
+        why: ``"queue"`` means that a slot is free but reserved for the first waiter, during the interval whose id is
+            ``turn``. ``"fenced"`` means that a slot is free but a former holder's transaction is still open.
+            ``"again"`` means that the attempt was inconclusive.
     """
 
     why: Literal["held", "queue", "grace", "fenced", "unsettled", "again"]
@@ -38,15 +40,15 @@ class Refusal(NamedTuple):
 
 @dataclass(slots=True)
 class Acquisition:
-    """One caller's request for one name, through all its attempts.
+    """The state of a request for one name, which is kept across attempts.
 
     Attributes:
-        client: the id by which a witness knows this process, or empty.
-        veto: may refuse a grant for which there is room.
-        tokens: when, and in which epoch, each token was chosen that an attempt may have written.
-        queued: an attempt may have joined the queue.
-        slots: the free slots that the last attempt could choose from. It tried the first one.
-        blocked: the slots in which it has found a fenced transaction.
+        client: the id by which other local processes identify this one if it dies, or empty.
+        veto: a callback that can reject the grant even though a slot is free.
+        tokens: the tokens that earlier attempts may have written, each with the time and epoch in which it was chosen.
+        queued: whether an attempt may have added this request to the queue of waiters.
+        slots: the free slots that the last attempt found. It tried the first of them.
+        blocked: the slots that were found to be blocked by a fenced transaction.
     """
 
     name: str
@@ -65,7 +67,7 @@ class Acquisition:
 
 
 class GrantRules:
-    """The rules by which one process acquires names."""
+    """Acquires leases for one process."""
 
     def __init__(self, rules: LeaseRules) -> None:
         self._rules = rules
@@ -73,7 +75,10 @@ class GrantRules:
         self._names = rules.names
 
     def attempt(self, request: Acquisition, wait: bool) -> Rule[Hold | Refusal]:
-        """Try once. After the refusals ``"held"`` and ``"queue"``, the caller is in the queue if and only if ``wait`` is set."""
+        """Make one attempt to acquire the lease.
+
+        After a ``"held"`` or ``"queue"`` refusal, the request is in the queue if and only if ``wait`` is set.
+        """
         rules, clock = self._rules, self._documents.clock
         if grace_s := (yield from rules.grace.left()):
             return Refusal("grace", grace_s)
@@ -95,7 +100,7 @@ class GrantRules:
                 request.tokens.clear()
                 request.queued = wait
             return entry if done.epoch == epoch else Refusal("again")
-        if not self._stands(request, entry, done.epoch):
+        if not self._is_valid_grant(request, entry, done.epoch):
             yield from self.withdraw(request)
             return Refusal("again")
         end = done.began + request.spec.lease_ms / 1000
@@ -112,45 +117,47 @@ class GrantRules:
         return hold if clock() < hold.deadline else Refusal("again")
 
     def withdraw(self, request: Acquisition) -> Rule[None]:
-        """Undo whatever the attempts of an acquisition have written."""
+        """Remove any holder or waiter entry that the attempts of this acquisition have written."""
 
         def edit(draft: Draft[NameBody]) -> None:
-            # A swap without an answer may still be in flight. It fails on the new version.
+            # Always write a new version, so that an earlier swap that is still in flight fails.
             draft.force = True
             waiters.leave(draft.body, lambda waiter: waiter.id == request.id)
             if mine := holder(draft.body, request.id):
                 self._abandon(draft.body, mine)
-            waiters.call_next(self._documents, draft)
+            waiters.start_next_turn(self._documents, draft)
 
         yield from self._names.change(request.name, edit)
         request.tokens.clear()
         request.queued = False
 
     def next_poll_s(self, body: NameBody, gap_s: float = POLL_GAP_S) -> float:
-        """Seconds until a waiter should read a held name again: when a lease expires, or just after a renewal is due.
+        """Return the seconds until a waiter should poll again: when a lease expires, or just after a renewal is due.
 
-        A waiter counts a lease from the moment at which it first saw the last renewal. The sooner it sees each one, the closer to the
-        lease's real end it can take over.
+        A waiter measures a lease from the moment it first sees the latest renewal. The sooner it sees each renewal, the
+        sooner it can take over after the lease really expires.
         """
         documents = self._documents
         seconds = min(documents.left(each.stamp) for each in body.holders)
         for each in body.holders:
             if each.renew_every and not each.revoked:
                 age_s = documents.approximate_age(each.stamp.store, each.stamp.wall) + each.stamp.seconds
-                # If the renewal is overdue, the pauses double.
+                # Once the renewal is overdue, ``abs`` makes the polling interval double each time.
                 seconds = min(seconds, max(gap_s, abs(each.renew_every + RENEWAL_LAG_S - age_s)))
         return seconds
 
     def _end_transactions(self, name: str) -> Rule[Refusal]:
-        # An expired holder must be gone from the store first, or it could begin another fenced transaction.
-        former = (yield from self._names.tidied(name)).former
+        # Remove expired holders from the store first, because they could otherwise start another fenced transaction.
+        former = (yield from self._names.pruned(name)).former
         left = {each.token: self._documents.left(each.stamp) for each in former}
         if expired := tuple(token for token, left_s in left.items() if left_s <= 0):
             yield EndTransactions(NAMES + name, expired)
         return Refusal("fenced", min((left_s for left_s in left.values() if left_s > 0), default=float("inf")))
 
-    def _stands(self, request: Acquisition, entry: StoredHolder, epoch: str) -> bool:
-        """Whether a grant was written in time, and in the epoch whose grace period its caller had waited for."""
+    def _is_valid_grant(self, request: Acquisition, entry: StoredHolder, epoch: str) -> bool:
+        """Return whether a grant was confirmed in time, and in an epoch whose grace period this process has
+        seen end.
+        """
         chosen_at, cleared = request.tokens.get(entry.token, (0.0, None))
         return cleared == epoch and self._documents.clock() - chosen_at < CONFIRM_S
 
@@ -164,10 +171,11 @@ class GrantRules:
         body = draft.body
         if draft.seen.epoch != epoch:
             return Refusal("again")
-        self._names.tidy(body, spare=request.id)
+        self._names.prune(body, spare=request.id)
         if mine := holder(body, request.id):
-            # The answer to an earlier attempt was lost, or ``acquire_all`` is starting again and holds the name provisionally.
-            if self._stands(request, mine, draft.seen.epoch) and not mine.revoked:
+            # Either the response to an earlier attempt was lost, or ``acquire_all`` has restarted while holding this
+            # name provisionally.
+            if self._is_valid_grant(request, mine, draft.seen.epoch) and not mine.revoked:
                 mine = self._rules.with_options(mine, request.spec, request.client, draft.seen.epoch)
                 return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))
             self._abandon(body, mine)
@@ -182,7 +190,7 @@ class GrantRules:
         waiters.leave(body, lambda waiter: waiter.id == request.id)
         if refusal:
             if was_first:
-                waiters.call_next(self._documents, draft)
+                waiters.start_next_turn(self._documents, draft)
             return refusal
         return self._add_holder(request, draft)
 
@@ -219,8 +227,8 @@ class GrantRules:
         self._names.count(body, mine, "started")
         if body.candidates:
             body.elected = mine.token
-        waiters.call_next(documents, draft)
-        # The next waiter must see the new lease now, to know when it ends.
+        waiters.start_next_turn(documents, draft)
+        # Notify the next waiter, which needs to see the new lease in order to time its expiry.
         waiters.wake_first(draft)
         return mine
 
@@ -228,17 +236,18 @@ class GrantRules:
         body = draft.body
         first = waiters.is_first(body, request.id)
         if first:
-            # This shows that the first waiter is alive.
+            # This attempt shows that the first waiter is alive, so cancel its deadline.
             body.turn = None
         if body.holders and len(body.holders) >= min(request.spec.max_leaders, *(e.max_leaders for e in body.holders)):
-            # The other waiters only take over if the first has died, so they may poll less often.
+            # Waiters further back can poll less often, because they only take over if the first one has died.
             return Refusal("held", self.next_poll_s(body, POLL_GAP_S * (1 if first else 1 + 2 * len(body.holders))))
         if first or not body.waiters:
             return None
         if body.turn is None:
-            waiters.call_next(self._documents, draft)
+            waiters.start_next_turn(self._documents, draft)
         if body.turn is not None and (left_s := self._documents.left(body.turn)) > 0:
             return Refusal("queue", left_s, body.turn.id)
-        # Waiters send no heartbeats, so more of them may be dead. Those that are alive join again.
-        body.waiters, body.turn, draft.wake = (), None, EVERYBODY
+        # The first waiter missed its turn. Waiters send no heartbeats, so others may be dead too. Clear the queue, and
+        # let the live ones rejoin.
+        body.waiters, body.turn, draft.wake = (), None, WAKE_ALL
         return None

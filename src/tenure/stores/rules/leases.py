@@ -1,4 +1,4 @@
-"""Renewals, releases and revocations. Each is one swap of the name's document."""
+"""The rules for renewing, releasing and revoking leases. Each is a single compare-and-swap on the name's document."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, RecordBody, Stamp, StoredEvent, StoredHolder
-from tenure.stores.rules.documents import EVERYBODY, Changed, Documents, Draft
+from tenure.stores.rules.documents import WAKE_ALL, Changed, Documents, Draft
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.names import (
     NOTES_MAX_BYTES,
@@ -27,18 +27,19 @@ from tenure.stores.rules.requests import Rule
 from tenure.stores.store import Seen
 
 REVOCATIONS_KEPT: Final = 8
-# A holder learns of a revocation within this time, if the store does not notify it.
+# The maximum time until a holder notices a revocation, if the store does not notify it.
 CONFIRM_EVERY_S: Final = 10.0
-# If a crash loses a release, the lease expires instead. That is acceptable for a lease that has less than this time left.
+# Releasing a lease with less than this time left does not need a durable write. If a crash loses the release, the lease
+# soon expires anyway.
 LAZY_RELEASE_S: Final = 60.0
 # After a forced revocation, the holder's fenced transactions have this long to finish.
 REVOKED_TRANSACTION_S: Final = 2.0
-# The part of its remaining time for which a renewal may give way to other callers.
+# The fraction of a lease's remaining time for which its renewal may pause to let other clients write.
 RENEWAL_PAUSE: Final = 0.25
 
 
 class LastWrite(NamedTuple):
-    """A record as its holder last wrote it, and when the record was noted in the lease."""
+    """A record as the holder last wrote it, and the time at which its key was added to the holder's lease entry."""
 
     seen: Seen
     body: RecordBody
@@ -47,22 +48,23 @@ class LastWrite(NamedTuple):
 
 @dataclass(slots=True)
 class Hold:
-    """What a holder knows about its lease. Times are by its monotonic clock.
+    """The holder's local state for a lease. Times come from the monotonic clock.
 
     Attributes:
-        entry: as the holder last wrote it, or is about to.
-        granted_at: a time after the grant, from which ``min_lease_time`` counts.
-        end: the latest end that was requested. No stamp ends earlier, because any of them may be the one that counts.
-        deadline: until when the holder may work.
-        epoch: of the last confirmed renewal.
-        writes: by record, the number of writes whose outcome is not known.
-        written: the records that were written since the holder last edited its entry.
-        renewals_per_s: how often the processes that held the name at the grant rewrite its document.
-        previous: the event that ended the slot's last lease.
-        released: a release has begun, so no renewal and no write follows.
-        release_event: the number of the event that the first attempt to release was to write.
-        gone: a record write has found that the store no longer lists the lease.
-        provisional: ``acquire_all`` has shortened the lease while it waits for another name.
+        entry: the lease entry that the holder last wrote, or is about to write.
+        granted_at: a time shortly after the grant, from which ``min_lease_time`` is measured.
+        end: the latest expiry that was requested. Renewals never write an earlier one, because any of them may turn out
+            to be the last one applied.
+        deadline: the time until which the holder may safely work.
+        epoch: the epoch of the last confirmed renewal.
+        writes: for each record key, the number of writes whose outcome is unknown.
+        written: the records that were written since the holder last updated its entry.
+        renewals_per_s: the combined renewal rate of all processes that held the name at the time of the grant.
+        previous: the event that ended the previous lease in this slot.
+        released: whether a release has started, after which no renewals or writes are sent.
+        release_event: the event number that the first release attempt used.
+        gone: whether a record write has found that the lease no longer exists in the store.
+        provisional: whether ``acquire_all`` has shortened the lease while it waits for another name.
     """
 
     name: str
@@ -86,7 +88,7 @@ def _rivals(body: NameBody, mine: StoredHolder) -> list[StoredHolder]:
 
 
 class LeaseRules:
-    """The rules by which one process keeps and ends leases. See ``Names`` for ``fences``."""
+    """Renews, releases and revokes leases for one process. See ``Names`` for the ``fences`` argument."""
 
     def __init__(self, documents: Documents, grace: Grace, fences: bool) -> None:
         self.documents = documents
@@ -94,16 +96,18 @@ class LeaseRules:
         self.names = Names(documents, fences)
 
     def deadline(self, done: Changed[NameBody, Any], end: float) -> float:
-        """The holder counts from before it sent the swap, so a slow answer cannot prolong the lease."""
+        """Return the holder's deadline. It counts from before the swap was sent, so a slow response cannot
+        extend it.
+        """
         return local_deadline(done.began, int(min(end - done.began, self.grace.trust_s(done.epoch)) * 1000))
 
     def renew_every_s(self, spec: AcquireSpec, epoch: str) -> float:
-        """How often a lease is renewed or, without ``auto_extend``, confirmed."""
+        """Return the seconds between renewals or, for a lease without ``auto_extend``, between validity checks."""
         trust_s = self.grace.trust_s(epoch)
         return min(CONFIRM_EVERY_S, (min(spec.lease_ms / 1000, trust_s) if spec.auto_extend else trust_s) * RENEW_AT)
 
     def with_options(self, entry: StoredHolder, spec: AcquireSpec, client: str, epoch: str) -> StoredHolder:
-        """Return ``entry`` with the options of ``spec``. Its ``min_lease_time`` counts from now."""
+        """Return ``entry`` with the options of ``spec`` applied. Its ``min_lease_time`` starts now."""
         client = client if spec.free_early else ""
         return entry._replace(
             lease_time=spec.lease_ms / 1000,
@@ -112,19 +116,22 @@ class LeaseRules:
             minimum=self.documents.stamp(spec.min_ms / 1000) if client and spec.min_ms else None,
         )
 
-    # Holders.
+    # Operations by the holder.
 
     def change_options(self, hold: Hold, spec: AcquireSpec, client: str) -> Rule[LossReason | None]:
-        """Renew a lease with other options. This may shorten it, so the caller must not have received the lease yet."""
+        """Renew a lease with different options.
+
+        This can shorten the lease, so it must only be used before the lease is returned to the application.
+        """
         now, seconds = self.documents.clock(), spec.lease_ms / 1000
-        # Before the write, which may take effect without an answer.
+        # Shorten the local deadline first, because the write may be applied even if its response is lost.
         hold.end = min(hold.end, now + seconds)
         hold.deadline = min(hold.deadline, local_deadline(now, spec.lease_ms))
         hold.entry = self.with_options(hold.entry, spec, client, hold.epoch)
         return (yield from self.renew(hold, seconds))
 
-    def renew(self, hold: Hold, seconds: float, *, by_hand: bool = False) -> Rule[LossReason | None]:
-        """Confirm a lease, and make it last at least ``seconds`` from now. Returns why it is over, if it is."""
+    def renew(self, hold: Hold, seconds: float, *, manual: bool = False) -> Rule[LossReason | None]:
+        """Extend a lease to at least ``seconds`` from now. Return None on success, or the reason that it was lost."""
         clock = self.documents.clock
 
         def edit(draft: Draft[NameBody]) -> tuple[StoredHolder, float] | LossReason:
@@ -135,11 +142,11 @@ class LeaseRules:
             if mine.revoked:
                 return LossReason.REVOKED
             hold.end = max(hold.end, now + seconds)
-            # Not the stored entry, which may have earlier options.
+            # Start from the local entry, because the stored one may have outdated options.
             mine = self._rewrite(hold, draft.body, hold.entry._replace(stamp=self.documents.stamp(hold.end - now)))
-            if by_hand:
+            if manual:
                 self.names.add_event(draft.body, "extended", mine)
-                # Waiters cannot predict this extension: see ``GrantRules.next_poll_s``.
+                # Notify the first waiter, because its polling schedule only anticipates automatic renewals.
                 waiters.wake_first(draft)
             return mine, hold.end
 
@@ -153,9 +160,9 @@ class LeaseRules:
         return None
 
     def note_writes(self, hold: Hold) -> Rule[bool]:
-        """Put ``hold.writes`` into the holder's entry. Returns False if the lease is over.
+        """Add the keys in ``hold.writes`` to the holder's stored entry. Return False if the lease has been lost.
 
-        A lease that was revoked without force may write until it expires.
+        A holder whose lease was revoked without ``force`` may keep writing until the lease expires.
         """
 
         def edit(draft: Draft[NameBody]) -> bool:
@@ -164,7 +171,8 @@ class LeaseRules:
                 return False
             if len(hold.writes) > len(mine.writes):
                 check_room(draft, NOTES_MAX_BYTES)
-            # Even if the entry has these keys already: an earlier edit without them may still be in flight.
+            # Write even if the entry already lists these keys, because an earlier update without them may still be in
+            # flight.
             draft.force = True
             self._rewrite(hold, draft.body, mine)
             return True
@@ -174,19 +182,22 @@ class LeaseRules:
         return self.may_write(hold)
 
     def may_write(self, hold: Hold) -> bool:
-        """Whether the lease is live, as far as its holder knows."""
+        """Return whether the lease is still valid, according to the holder's local state."""
         return not (hold.released or hold.gone) and self.documents.clock() < hold.deadline
 
     def verify(self, hold: Hold, body: NameBody, epoch: str) -> Rule[LossReason | None]:
-        """Return why a lease is over, given its document as it was just read."""
+        """Check a lease against a freshly read document. Return None if it is valid, or the reason that it was lost."""
         mine = holder(body, hold.entry.id)
         if epoch == hold.epoch and mine is not None and not mine.revoked and not mine.ended:
             return None
-        # A renewal may have written the holder back since the document was read.
+        # Check again, because a renewal may have restored the holder's entry since the document was read.
         return (yield from self.renew(hold, 0.0))
 
     def release(self, hold: Hold, outcome: Outcome, min_s: float) -> Rule[bool]:
-        """Free the slot, or keep it until ``min_s`` after the grant. Returns whether the lease had lasted until now."""
+        """Release a lease, and return whether it was still held.
+
+        The slot stays occupied until ``min_s`` seconds after the grant.
+        """
         hold.released = True
 
         def edit(draft: Draft[NameBody]) -> bool:
@@ -195,15 +206,15 @@ class LeaseRules:
             if mine.ended if mine else any(each.kind == "released" and each.token == token for each in events(body)):
                 return True
             if mine is None and now < hold.deadline:
-                mine = self._come_back(hold, draft)
+                mine = self._reinstate(hold, draft)
             if mine is None:
-                # An earlier attempt may have landed, and its event may have been dropped since.
+                # An earlier attempt may have succeeded, and its event may since have been dropped from the history.
                 return (
                     0 < hold.release_event <= body.dropped_event
                     and now < hold.deadline
                     and not was_revoked(body, token)
                 )
-            self._prevail(body, mine)
+            self._drop_older_rivals(body, mine)
             if hold.writes or mine.writes:
                 mine = mine._replace(writes=tuple(hold.writes))
             keep_s = hold.granted_at + min_s - now
@@ -223,31 +234,42 @@ class LeaseRules:
     def _live_entry(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | LossReason:
         if hold.released or self.documents.clock() >= hold.deadline:
             return LossReason.EXPIRED
-        mine = holder(draft.body, hold.entry.id) or self._come_back(hold, draft)
+        mine = holder(draft.body, hold.entry.id) or self._reinstate(hold, draft)
         if mine is None or mine.ended:
             return LossReason.REVOKED if was_revoked(draft.body, hold.entry.token) else LossReason.NOT_HELD
         return mine
 
     def _rewrite(self, hold: Hold, body: NameBody, mine: StoredHolder) -> StoredHolder:
-        """Update the holder's own entry. This drops the notes of writes that have ended, so no later write may build on them."""
+        """Update the holder's stored entry.
+
+        This removes the keys of finished writes from the entry, so the next write to those records must add them again.
+        """
         hold.written = {}
-        self._prevail(body, mine)
+        self._drop_older_rivals(body, mine)
         return update(body, mine._replace(used=True, writes=tuple(hold.writes)))
 
-    def _come_back(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | None:
-        """Write back a holder that the store has lost, unless the name was granted since: the grace period may be off or skipped."""
+    def _reinstate(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | None:
+        """Restore a holder entry that the store has lost.
+
+        Do nothing if the name has been granted again since, which can happen if the grace period is disabled or
+        skipped.
+        """
         body, mine = draft.body, hold.entry
         if draft.seen.epoch in (hold.epoch, body.epoch) or was_revoked(body, mine.token):
             return None
         if any(other.token > mine.token and other.used for other in _rivals(body, mine)):
-            # The store has lost a revocation, too. A newer grant that is not used was made in the grace period, and is given back.
+            # A newer holder is active, so the store must also have lost the revocation of this lease. Unused grants are
+            # ignored here, because they were written during the grace period and will be withdrawn.
             return None
         body.holders += (mine,)
         body.token = max(body.token, mine.token)
         return mine
 
-    def _prevail(self, body: NameBody, mine: StoredHolder) -> None:
-        """Drop older rivals. They had ended before this lease was granted, so only a store that lost writes can list them."""
+    def _drop_older_rivals(self, body: NameBody, mine: StoredHolder) -> None:
+        """Remove older holders that conflict with this lease.
+
+        Their leases ended before this one was granted, so they can only have reappeared because the store lost writes.
+        """
         for other in _rivals(body, mine):
             if other.token < mine.token:
                 self.names.drop(body, other)
@@ -260,11 +282,13 @@ class LeaseRules:
         keep: Stamp | None,
         abort_after: Stamp | None = None,
     ) -> None:
-        """Release a lease. ``keep`` is the rest of its ``min_lease_time``. See ``Names.drop`` for ``abort_after``."""
+        """Release a lease. ``keep`` is the remainder of its ``min_lease_time``. See ``Names.drop`` for
+        ``abort_after``.
+        """
         body = draft.body
         if keep is not None and not entry.revoked:
             self.names.end_but_keep_slot(body, entry, keep, abort_after)
-            # The first waiter learns when the slot will be free.
+            # Notify the first waiter, so that it knows when the slot will become free.
             waiters.wake_first(draft)
         else:
             self.names.drop(body, entry, abort_after)
@@ -273,20 +297,23 @@ class LeaseRules:
             self.names.count(body, entry, "completed")
         elif outcome in (Outcome.FAILED, Outcome.LOST):
             self.names.count(body, entry, "failed")
-        waiters.call_next(self.documents, draft)
+        waiters.start_next_turn(self.documents, draft)
 
-    # Other processes.
+    # Operations on the leases of other processes.
 
     def revoke(
         self, name: str, slot: int | None, token: int | None, force: bool, revocation: str
     ) -> Rule[Changed[NameBody, int]]:
-        """End leases as an operator, and count them. The document keeps the id ``revocation``, so that a retry spares their successors."""
+        """Revoke the matching leases, and return how many there were.
+
+        The id ``revocation`` is stored in the document, so that a retry does not also revoke the next holder's lease.
+        """
 
         def edit(draft: Draft[NameBody]) -> int:
             body = draft.body
             if revocation in body.revocations:
                 return len(body.revocations[revocation])
-            self.names.tidy(body)
+            self.names.prune(body)
             live = [each for each in body.holders if slot in (None, each.slot) and not each.ended]
             found = [each for each in live if token in (None, each.token) and (force or not each.revoked)]
             for entry in found:
@@ -298,15 +325,15 @@ class LeaseRules:
                     update(body, entry._replace(revoked=True))
             if found:
                 revocations = [*body.revocations.items(), (revocation, [entry.token for entry in found])]
-                body.revocations, draft.wake = dict(revocations[-REVOCATIONS_KEPT:]), EVERYBODY
+                body.revocations, draft.wake = dict(revocations[-REVOCATIONS_KEPT:]), WAKE_ALL
             return len(found)
 
         return self.names.change(name, edit)
 
     def client_ended(self, name: str, client: str) -> Rule[int]:
-        """Release the leases of a client whose process has died, and take it out of the queue. Returns the number of leases.
+        """Release the leases of a dead process and remove it from the queue. Return the number of leases released.
 
-        A renewal that is still in flight fails on the version, as it does after an expiry.
+        A renewal that is still in flight will fail its version check, just as it would after an expiry.
         """
 
         def edit(draft: Draft[NameBody]) -> int:
@@ -317,7 +344,7 @@ class LeaseRules:
                 keep = entry.minimum if entry.minimum and self.documents.left(entry.minimum) > 0 else None
                 self._end(draft, entry, Outcome.PROCESS_ENDED, keep, self.documents.stamp(0.0))
             if body.waiters != before:
-                waiters.call_next(self.documents, draft)
+                waiters.start_next_turn(self.documents, draft)
             return len(ended)
 
         return (yield from self.names.change(name, edit)).value

@@ -1,7 +1,8 @@
-"""Decides whether an event that started an epoch may have lost confirmed writes.
+"""Decides whether a crash, failover or restore may have lost acknowledged writes.
 
-The event is an ``Incident`` in the root while its grace period lasts, so that the processes which survived it can testify. When the
-period ends, it becomes a ``Loss`` unless it is trusted by then. These functions edit the root and make no requests.
+During the grace period, the event is stored in the root document as an ``Incident``, and the processes that survived it
+report whether their last writes still exist. When the period ends, the incident becomes a ``Loss`` unless it is trusted
+by then. These functions only edit the root document, and perform no I/O.
 """
 
 from __future__ import annotations
@@ -16,19 +17,23 @@ from tenure.stores.rules.evidence import Confirmed, Evidence
 from tenure.stores.rules.names import RECORDS
 from tenure.stores.store import Durability, EpochInfo, Seen
 
-# Crash recovery looks like a restored disk snapshot, except that its newest write is recent.
+# Crash recovery can only be told apart from a restored disk snapshot by the age of the newest write. A restart within
+# this many seconds of that write is assumed to be crash recovery.
 RECOVERY_S: Final = 3600.0
-# The longest interval between two renewals, and some time for a late timer.
+# A write counts as recent within this time: the longest interval between renewals, plus a margin for late timers.
 RECENT_S: Final = 12.0
 INCIDENTS_KEPT: Final = 8
-# A store may round the times that it reports.
+# A tolerance for stores that round their timestamps.
 _ROUNDING_S: Final = 0.0001
 
 
 def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durability) -> None:
-    """Add the event that ``info`` describes. ``root`` has its ``cause`` already, but is otherwise that of the previous epoch."""
+    """Add an incident for the event that ``info`` describes.
+
+    ``root.cause`` must already be set, while the other fields of ``root`` must still describe the previous epoch.
+    """
     until = max(now if info.began is None else info.began, info.last_write or 0.0)
-    # If the store cannot tell, the root itself is the newest write that is known to have survived.
+    # If the store does not report its newest write, the root document is the newest write known to have survived.
     since = min(until, info.last_write or root.at)
     loss = Loss(since, until, int(until * NUMBERS_PER_S) + 1, root.cause == "copy")
     incident = Incident(info.epoch, root.epoch, loss, _first_trust(root, info, until, durability), info.examined_to)
@@ -39,7 +44,7 @@ def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durab
 
 def _first_trust(root: RootBody, info: EpochInfo, until: float, durability: Durability) -> Trust:
     if root.cause is None:
-        # Only a survivor can tell an emptied store from a new one.
+        # An emptied store looks like a new one, unless a surviving process reports otherwise.
         return "trusted" if info.last_write is None else "lost"
     if info.last_write is None:
         return "lost"
@@ -49,7 +54,7 @@ def _first_trust(root: RootBody, info: EpochInfo, until: float, durability: Dura
 
 
 def decide(root: RootBody) -> None:
-    """The grace period is over."""
+    """Close all open incidents. Call this when the grace period has ended."""
     for incident in root.incidents:
         _close(root, incident)
     root.incidents = ()
@@ -61,37 +66,43 @@ def _close(root: RootBody, incident: Incident) -> None:
 
 
 def report_emptied(root: RootBody, created: float) -> None:
-    """Object if the root that this process knew, which was created at ``created``, has been replaced by a new one."""
+    """Record a loss if the root document that this process knew, created at time ``created``, has been replaced."""
     for incident in root.incidents:
         if created not in (0.0, root.created) and not incident.previous:
-            # Nothing has survived, but nothing was written before the old root either.
+            # All data was lost, so the loss extends back to the creation of the old root document.
             root.created = min(created, incident.loss.until)
             _replace(root, incident._replace(trust="lost", loss=incident.loss._replace(since=root.created)))
 
 
-def testify(root: RootBody, evidence: Evidence) -> bool:
-    """Object to an incident, or vouch for it. Returns False, and changes nothing, if ``evidence.found`` must be read first."""
+def apply_evidence(root: RootBody, evidence: Evidence) -> bool:
+    """Mark an incident as trusted or lost, depending on whether this process's last writes survived it.
+
+    Return False without changing anything if ``evidence.found`` has to be read first.
+    """
     if (incident := _incident_after(root, evidence)) is None or incident.trust == "lost":
         return True
-    vouches = False
+    confirms = False
     for write in evidence.writes:
-        # Writes survive in the order in which they were made, so those before the newest surviving write need no check.
+        # A store only loses its most recent writes, so writes older than the newest surviving one need no check.
         if write.store_time > incident.loss.since + _ROUNDING_S:
             if evidence.found is None:
                 return False
             if (found := evidence.found[write.key]).version != write.seen.version:
-                if incident.examined_to is None or write.key <= incident.examined_to or _went_back(write, found):
+                if incident.examined_to is None or write.key <= incident.examined_to or _was_rolled_back(write, found):
                     _replace(root, incident._replace(trust="lost"))
                     return True
                 continue
-        vouches |= evidence.outage_at - write.confirmed_at <= RECENT_S
-    if vouches and incident.previous == evidence.epoch:
+        confirms |= evidence.outage_at - write.confirmed_at <= RECENT_S
+    if confirms and incident.previous == evidence.epoch:
         _replace(root, incident._replace(trust="trusted"))
     return True
 
 
 def _incident_after(root: RootBody, evidence: Evidence) -> Incident | None:
-    """A restore may have brought back the root of an older epoch, so the times count as well as the epochs."""
+    """Return the incident that ended the epoch of ``evidence``.
+
+    Times are compared as well as epochs, because a restore may have brought back a root document from an older epoch.
+    """
     newest = max(each.store_time for each in evidence.writes)
     for incident in root.incidents:
         if incident.previous == evidence.epoch or (incident.epoch != evidence.epoch and incident.loss.until > newest):
@@ -99,8 +110,11 @@ def _incident_after(root: RootBody, evidence: Evidence) -> Incident | None:
     return None
 
 
-def _went_back(write: Confirmed, found: Seen) -> bool:
-    """Whether a record has an older version again. One that is absent or newer proves nothing, because others may have changed it."""
+def _was_rolled_back(write: Confirmed, found: Seen) -> bool:
+    """Return whether a record has reverted to an older version.
+
+    A missing or newer record proves nothing, because another process may have deleted or updated it.
+    """
     if not write.key.startswith(RECORDS):
         return False
     try:

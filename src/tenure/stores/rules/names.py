@@ -1,4 +1,4 @@
-"""The edits of a name's document that all rules share. ``NameBody`` describes the document."""
+"""Shared helpers for editing the document of a lease name. ``NameBody`` defines its contents."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ from tenure.stores.store import Seen
 NAMES: Final = "n/"
 RECORDS: Final = "r/"
 EVENTS_KEPT: Final = 16
-# New holders and candidates are refused above the first size, and new waiters and record writes above the second. The rest of a
-# document is reserved for the edits that must never fail: renewals, releases, revocations and expiries.
+# New holders and candidates are rejected once a document exceeds the first size, and new waiters and record writes once
+# it exceeds the second. The remaining space is reserved for edits that must never fail: renewals, releases, revocations
+# and expiries.
 GROWTH_MAX_BYTES: Final = 160 * 1024
 NOTES_MAX_BYTES: Final = 172 * 1024
-# So many writes of former holders are settled concurrently, and then the progress is saved.
+# The pending writes of former holders are invalidated in batches of this size, saving progress after each batch.
 SETTLED_AT_A_TIME: Final = 32
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ Counter = Literal["started", "completed", "failed"]
 
 
 class _Full(Exception):
-    """The document has no room for an edit."""
+    """The document is too large for an edit that would add to it."""
 
 
 def has_room(draft: Draft[NameBody], limit: int) -> bool:
@@ -47,7 +48,7 @@ def has_room(draft: Draft[NameBody], limit: int) -> bool:
 
 
 def check_room(draft: Draft[NameBody], limit: int) -> None:
-    """For edits that make the document larger. Run them with ``Names.grow``."""
+    """Abort an edit if the document is larger than ``limit``. Edits that call this must be run with ``Names.grow``."""
     if not has_room(draft, limit):
         raise _Full
 
@@ -74,17 +75,17 @@ def was_revoked(body: NameBody, token: int) -> bool:
 
 
 class Names:
-    """Edits of the documents of names.
+    """Edits the documents of lease names.
 
     Args:
-        fences: whether holders can fence transactions on this store.
+        fences: whether the store supports fenced transactions.
     """
 
     def __init__(self, documents: Documents, fences: bool) -> None:
         self._documents = documents
         self._fences = fences
 
-    # Edits.
+    # In-memory edits.
 
     def add_event(self, body: NameBody, kind: EventKind, entry: StoredHolder, reason: str = "") -> None:
         documents = self._documents
@@ -92,7 +93,7 @@ class Names:
         version = version_in(read_metadata(entry.metadata.encode())) if kind == "granted" and entry.metadata else None
         at = documents.time_in(body)
         if kind in ("expired", "vacated"):
-            # Nobody may have looked at the name since.
+            # Use the time at which the lease expired, because that may have gone unnoticed for a long time.
             at = max(body.at, min(at, entry.stamp.store))
         event = StoredEvent(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
         if len(body.events) >= EVENTS_KEPT:
@@ -100,16 +101,17 @@ class Names:
         body.events += (event.line(),)
 
     def drop(self, body: NameBody, entry: StoredHolder, abort_after: Stamp | None = None) -> None:
-        """Free a holder's slot. Its record writes must be settled, and its fenced transactions must end, before the next grant.
+        """Remove a holder and free its slot.
 
-        The transactions may be aborted when ``abort_after`` is over, which by default is when the lease would have expired.
+        Before the next grant, the holder's pending record writes must be invalidated and its fenced transactions must
+        end. Those transactions may be aborted once ``abort_after`` expires, which defaults to the expiry of the lease.
         """
         body.holders = tuple([each for each in body.holders if each.id != entry.id])
         if not entry.ended:
             self._retire(body, entry, abort_after)
 
     def end_but_keep_slot(self, body: NameBody, entry: StoredHolder, until: Stamp, abort_after: Stamp | None) -> None:
-        """End a lease whose ``min_lease_time`` is not over yet."""
+        """End a lease, but keep its slot occupied until its ``min_lease_time`` has passed."""
         self._retire(body, entry, abort_after)
         update(body, entry._replace(stamp=until, ended=True, writes=(), renew_every=0.0, minimum=None))
 
@@ -119,8 +121,8 @@ class Names:
         if self._fences:
             body.former += (FormerHolder(entry.token, entry.slot, entry.max_leaders, abort_after or entry.stamp),)
 
-    def tidy(self, body: NameBody, spare: str = "") -> None:
-        """Drop the holders and candidates whose time is over, except the acquisition ``spare``."""
+    def prune(self, body: NameBody, spare: str = "") -> None:
+        """Remove expired holders and candidates, except for the holder whose acquisition id is ``spare``."""
         left = self._documents.left
         for entry in body.holders:
             if entry.id != spare and left(entry.stamp) <= 0:
@@ -148,7 +150,7 @@ class Names:
     def revise(self, body: NameBody) -> None:
         body.revision = self._documents.number_after(body.revision)
 
-    # Rules.
+    # Rules, which make requests to the store.
 
     def change(
         self, name: str, edit: Callable[[Draft[NameBody]], T], pause_max_s: float = PAUSE_MAX_S
@@ -156,24 +158,25 @@ class Names:
         return self._documents.change(NameBody, NAMES + name, edit, pause_max_s)
 
     def grow(self, name: str, edit: Callable[[Draft[NameBody]], T]) -> Rule[Changed[NameBody, T]]:
-        """``change`` for an edit that calls ``check_room``. What dead holders and candidates have left behind does not count."""
+        """Like ``change``, but if the document is full, remove expired entries and try once more."""
         try:
             return (yield from self.change(name, edit))
         except _Full:
-            yield from self.settle(name, (yield from self.tidied(name)))
+            yield from self.settle(name, (yield from self.pruned(name)))
         try:
             return (yield from self.change(name, edit))
         except _Full:
             raise _full(name) from None
 
-    def tidied(self, name: str) -> Rule[NameBody]:
-        """Drop what is over from a name's document, and return the rest."""
-        return (yield from self.change(name, lambda draft: self.tidy(draft.body))).body
+    def pruned(self, name: str) -> Rule[NameBody]:
+        """Remove expired entries from a name's document in the store, and return the updated document."""
+        return (yield from self.change(name, lambda draft: self.prune(draft.body))).body
 
     def settle(self, name: str, body: NameBody) -> Rule[None]:
-        """Make sure that the writes in ``body.unsettled`` can no longer land. ``body`` must have been read from the store.
+        """Invalidate the writes in ``body.unsettled``, so that they can no longer be applied.
 
-        The progress is saved in the document, so a caller that runs out of time has not worked in vain.
+        ``body`` must have been read from the store. Progress is saved in the document, so another call can continue if
+        this one times out.
         """
         pending = body.unsettled
         while pending:
@@ -187,7 +190,7 @@ class Names:
             pending = tuple(each for each in pending if each in remaining)
 
     def invalidate(self, writes: tuple[Unsettled, ...]) -> Rule[None]:
-        """Give each record a new version in the store, so that a late write has either landed already or will be refused."""
+        """Rewrite each record with a new version, so that a delayed write that has not been applied yet will fail."""
         documents = self._documents
         keys = sorted({RECORDS + each.key for each in writes})
         records = _readable(dict(zip(keys, (yield from documents.read_all(keys)), strict=True)))
@@ -200,7 +203,10 @@ class Names:
 
 
 def _readable(found: dict[str, Seen]) -> dict[str, Draft[RecordBody]]:
-    """A record that this process cannot read has changed since any writer read it, and must not block the name."""
+    """Decode the records, skipping unreadable ones.
+
+    An unreadable record has changed since its writer read it, so it needs no invalidation and must not block the lease.
+    """
     drafts = {}
     for key, seen in found.items():
         with contextlib.suppress(ProtocolError):
@@ -209,12 +215,16 @@ def _readable(found: dict[str, Seen]) -> dict[str, Draft[RecordBody]]:
 
 
 def _written_by_others(key: str, record: RecordBody, writes: tuple[Unsettled, ...]) -> bool:
-    """Whether a live holder has just written the record, which invalidates late writes as well as any other new version does.
+    """Return whether a current holder has just written the record, which also invalidates any delayed writes.
 
-    A former holder's own write does not, because its next write builds on that version without consulting the lease.
+    A write by the former holder does not count, because its next write would expect that version without checking the
+    lease.
     """
     return record.token is not None and Unsettled(key.removeprefix(RECORDS), record.token) not in writes
 
 
 def _full(name: str) -> Unavailable:
-    return refused(f"the holders and candidates of {name!r} fill its document", "use less metadata, or several names")
+    return refused(
+        f"the document for {name!r} has no room for more holders or candidates",
+        "use less metadata, or split the group over several names",
+    )

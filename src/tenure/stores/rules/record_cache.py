@@ -1,4 +1,4 @@
-"""The records that this process has recently read or written, so that a write without a lease need not read first."""
+"""A cache of recently used records, which lets a write without a lease skip the initial read."""
 
 from __future__ import annotations
 
@@ -20,10 +20,13 @@ class Cached(NamedTuple):
 
 
 class RecordCache:
-    """Holds only records that are not bound to a lease. An entry may be stale, so it may lead to a swap but never to an answer.
+    """An LRU cache of records that are not bound to a lease.
+
+    Entries may be stale, so they may be used to attempt a swap, but must never be returned as a result.
 
     Args:
-        enabled: False for a store that reuses versions, where a stale version may match again after the key was purged.
+        enabled: False for a store that reuses versions, where a stale version could match again after the key is
+            deleted.
     """
 
     def __init__(self, enabled: bool) -> None:
@@ -32,11 +35,11 @@ class RecordCache:
         self._bytes = 0
 
     def remember(self, key: str, seen: Seen, body: RecordBody) -> None:
-        """Note what the store has shown under a document's key. The caller must not change ``body`` afterwards."""
+        """Cache a record that the store returned. ``body`` must not be modified afterwards."""
         earlier = self.take(key)
         if not self._enabled or seen.value is None or body.name:
             return
-        # The answer to a listing can arrive after the answer to a later write.
+        # Keep the newer version, because the response to a scan can arrive after the response to a later write.
         entry = earlier if earlier is not None and earlier.body.version > body.version else Cached(seen, body)
         self._entries[key] = entry
         self._bytes += len(entry.seen.value or b"")

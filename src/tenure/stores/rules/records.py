@@ -1,12 +1,15 @@
-"""Fenced records, without a transaction over two keys.
+"""Fenced record writes, implemented without multi-key transactions.
 
-A writer reads the record, notes its key in its own lease, and then swaps the record. Before the next grant, every record that a former
-holder has noted is rewritten, so a late write fails on the version: see ``Names.settle``.
+A writer reads the record, adds the record's key to its own lease entry (this is called a note), and then swaps the
+record. Before the lease is granted again, every record that the former holder noted is rewritten, so a delayed write
+fails its version check. See ``Names.settle``.
 
-A note stays until the holder next edits its lease. Until then, another write of the same record is a single swap that expects what the
-last one wrote. It either lands before the record is rewritten, or it fails and starts from the beginning.
+A note remains until the holder next updates its lease entry. Until then, writing the same record again takes a single
+swap that expects the version of the previous write. That swap either succeeds before the record is rewritten, or fails
+and falls back to the full procedure.
 
-A write without a lease needs no note. It is a single swap if the record is in ``RecordCache``, or if the record must not exist.
+A write without a lease needs no note. It takes a single swap if the record is in ``RecordCache`` or is expected not to
+exist.
 """
 
 from __future__ import annotations
@@ -27,9 +30,10 @@ from tenure.stores.rules.requests import Admit, Rule
 from tenure.stores.store import Seen, Swap
 
 RECENT_KEPT: Final = 8
-# For this long, further writes reuse a note. Then the writer consults its lease again.
+# For this long, repeated writes to a record skip the lease check. After that, the writer checks its lease again.
 NOTE_S: Final = 1.0
-# So many writes can be in flight under one lease, and the others wait. This bounds what a dead holder leaves for its successor.
+# The maximum number of writes in flight under one lease. It limits the cleanup that a dead holder leaves to the next
+# one.
 WRITES_MAX: Final = 32
 
 
@@ -54,11 +58,11 @@ def _version_of(body: RecordBody) -> int:
 
 @dataclass(slots=True)
 class RecordWrite:
-    """One write, through all its attempts. The first fields are those of ``Write``.
+    """The state of one record write, which is kept across retries. The first fields match those of ``Write``.
 
     Attributes:
-        sent_on: the document that a swap without an answer was meant to replace, and that record's version.
-        noted: the write is counted in ``Hold.writes``.
+        sent_on: the document and record version that were expected by a swap whose outcome is unknown.
+        noted: whether this write is counted in ``Hold.writes``.
     """
 
     key: str
@@ -76,30 +80,31 @@ class RecordWrite:
         return f"{'delete' if self.value is None else 'put'} {self.key!r}"
 
     def run(self, rules: LeaseRules) -> Rule[Record | bool]:
-        """Return the record as written, or for a deletion whether there was one."""
+        """Perform the write. Return the new record or, for a deletion, whether the record existed."""
         documents, key, hold, race = rules.documents, RECORDS + self.key, self.hold, Race()
         yield Admit(f"write {key}", 1)
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
         last = self._assumed(documents) if hold is None else self._last_write(rules, hold)
-        if last is not None and (yield from documents.give_way(key, last.body, race)):
+        if last is not None and (yield from documents.pause_for_priority(key, last.body, race)):
             last = None
         seen = last.seen if last else (yield from documents.read(key))
         while True:
             body = last.body if last else _decoded(documents, key, seen)
-            if version := self._landed(seen, body):
+            if version := self._applied_version(seen, body):
                 return self._result(version)
             if body.name and (hold is None or hold.name != body.name):
                 name, token = (hold.name, hold.entry.token) if hold else ("", 0)
                 raise fenced_error(self.about, body.name, name, token, self.expected_version)
-            if last is None and (yield from documents.give_way(key, body, race)):
+            if last is None and (yield from documents.pause_for_priority(key, body, race)):
                 seen = yield from documents.read(key)
                 continue
             if hold is not None:
                 self._count(hold)
                 if last is None:
                     yield from self._note(rules, hold, body.name)
-            # An edit of the lease during the swap gives the hold a new mapping, so this write is then not remembered.
+            # If the lease entry is updated during the swap, ``hold.written`` is replaced. Keeping a reference to the
+            # old dict ensures that this write is not cached in that case.
             written = hold.written if hold else {}
             noted_at = last.noted_at if isinstance(last, LastWrite) else documents.clock()
             last = None
@@ -125,13 +130,16 @@ class RecordWrite:
             return (yield from documents.compete(Swap(key, draft.seen.version, None), race))
         swapped, seen = yield from documents.compete(documents.write(key, draft), race)
         if swapped and purges:
-            # A store's deletion cannot carry a message, so a tombstone was written first.
+            # A deletion cannot send a notification, so a tombstone was written first. Now delete the tombstone.
             yield from documents.swap(Swap(key, seen.version, None))
             seen = seen._replace(value=None, version=None)
         return swapped, seen
 
     def end(self) -> bool:
-        """Call this when no attempt follows. Returns False if a swap may still land: the record stays noted until ``invalidate``."""
+        """Clean up after the last attempt.
+
+        Return False if a swap may still be applied. The record's key then stays in the lease until ``invalidate`` runs.
+        """
         if self.hold is not None and self.noted and self.sent_on is None:
             self.noted = False
             self.hold.writes[self.key] -= 1
@@ -140,14 +148,16 @@ class RecordWrite:
         return not self.noted
 
     def invalidate(self, rules: LeaseRules) -> Rule[None]:
-        """Make sure that the swap without an answer can no longer land, so that such notes do not pile up in a long lease."""
+        """Invalidate the swap whose outcome is unknown, so that such keys do not accumulate in a long-lived lease."""
         assert self.hold is not None
         yield from rules.names.invalidate((Unsettled(self.key, self.hold.entry.token),))
         self.sent_on = None
         self.end()
 
-    def _landed(self, seen: Seen, body: RecordBody) -> int:
-        """Return the version that a swap without an answer has written, or 0."""
+    def _applied_version(self, seen: Seen, body: RecordBody) -> int:
+        """If an earlier swap was applied but its response was lost, return the version that it wrote. Otherwise return
+        0.
+        """
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
         recent, before = body.recent, self.sent_on[1]
@@ -155,14 +165,17 @@ class RecordWrite:
         if self.id in recent or any(version <= before for version in recent.values()):
             return recent.get(self.id, 0)
         if len(recent) < RECENT_KEPT and (not before or (self.purge and self.expected_version is None)):
-            # Either the record was created without this write, or the value that it was meant to delete is gone.
+            # Either another write created the record, or the value that this write was meant to delete is already gone.
             return before
         raise Indeterminate(
-            f"{self.about}: the answer was lost, and the record has changed since", "read it, and decide again"
+            f"{self.about}: the response was lost and the record has changed since, so the write may have been applied",
+            "read the record before retrying",
         )
 
     def _assumed(self, documents: Documents) -> Cached | None:
-        """What a write without a lease can assume instead of reading. It may lead to a swap, but never to an answer."""
+        """Return the presumed state of the record, so that a write without a lease can attempt its swap
+        without a read.
+        """
         cached = documents.records.take(RECORDS + self.key)
         if self.sent_on is not None or documents.reading_age() > READING_S:
             return None
@@ -171,7 +184,7 @@ class RecordWrite:
         return None if cached is None or (self.value is None and cached.body.value is None) else cached
 
     def _last_write(self, rules: LeaseRules, hold: Hold) -> LastWrite | None:
-        """Take the entry of ``Hold.written`` if this write can build on it. It may lead to a swap, but never to an answer."""
+        """Pop this record from ``Hold.written``, and return it if the write can skip the read and the lease check."""
         if self.noted or (last := hold.written.pop(self.key, None)) is None:
             return None
         fits = self.expected_version in (None, last.body.version)
@@ -188,8 +201,8 @@ class RecordWrite:
             return
         if self.sent_on is not None:
             raise Indeterminate(
-                f"{self.about}: the answer was lost, and the lease is over",
-                "the next holder sees whether it was written",
+                f"{self.about}: the response was lost and the lease has ended, so the write may have been applied",
+                "read the record to find out",
             )
         raise fenced_error(self.about, bound, hold.name, hold.entry.token)
 

@@ -1,4 +1,4 @@
-"""What a rule can yield to the task that runs it."""
+"""The requests that a rule can yield to the task that runs it."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ class Refresh:
     """See ``Store.refresh``."""
 
 
-class AskOutbox(NamedTuple):
-    """``call`` is a method of ``Store.outbox``, which still lacks its timeout."""
+class OutboxCall(NamedTuple):
+    """Call a method of the store's outbox. ``call`` takes the timeout as its only argument."""
 
     call: Callable[[float], Any]
 
 
 class Together(NamedTuple):
-    """Send several requests concurrently, and get the list of their answers."""
+    """Send several requests concurrently. The rule receives a list of their responses."""
 
     requests: tuple[Read | Swap, ...]
 
 
-class Passenger:
-    """Work that a task which waits for its turn leaves to the task that has the turn.
+class QueuedEdit:
+    """An edit that another task may write on behalf of the task that is waiting in the queue for the same key.
 
     Attributes:
-        done: the work is finished, so the task no longer needs the turn.
-        unanswered: how many swaps that contain the work are in flight, or got no answer.
-        on_done: set by the waiting task.
+        done: whether the edit is finished, so that the waiting task can leave the queue.
+        unanswered: the number of swaps that include the edit and have not received a response.
+        on_done: a callback that resumes the waiting task.
     """
 
     done = False
@@ -55,29 +55,30 @@ class Passenger:
 
 
 class Turn(NamedTuple):
-    """Wait until no other task of this process is changing the key, or until ``passenger`` is done.
+    """Wait until no other task in this process is updating the key, or until ``queued_edit`` is done.
 
-    This avoids refused swaps, but safety does not depend on it. The task keeps the turn until it asks for something else.
+    This is only an optimization that avoids conflicting swaps. The task keeps its turn until it yields an unrelated
+    request.
     """
 
     key: str
-    passenger: Passenger | None = None
+    queued_edit: QueuedEdit | None = None
 
 
 class Admit(NamedTuple):
-    """Wait until fewer than ``limit`` tasks have been admitted under this key. The task keeps its place until it ends."""
+    """Acquire a semaphore of size ``limit`` that is identified by ``key``. The task holds it until it finishes."""
 
     key: str
     limit: int
 
 
 class Sleep(NamedTuple):
-    """Wait for this long, or until the task is woken."""
+    """Sleep for ``seconds``, or until a notification wakes the task."""
 
     seconds: float
     keeps_turn: bool = False
 
 
-StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh | AskOutbox
+StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh | OutboxCall
 Request = StoreRequest | Together | Turn | Admit | Sleep
 Rule = Generator[Request, Any, T]

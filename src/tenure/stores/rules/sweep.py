@@ -1,4 +1,4 @@
-"""Deletes the documents that nobody has needed for ten minutes: free names, deleted records and requests for priority."""
+"""Deletes documents that have been unused for ten minutes: free names, deleted records and priority requests."""
 
 from __future__ import annotations
 
@@ -16,18 +16,21 @@ from tenure.stores.store import Swap
 
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"
-# Enough to keep up with thousands of new names per second, and few enough not to delay other calls.
+# This batch size keeps up with thousands of new names per second without delaying other calls.
 DELETED_AT_A_TIME: Final = 32
 _KINDS: Final[dict[str, type[Body]]] = {NAMES: NameBody, RECORDS: RecordBody, PRIORITY: PriorityBody}
 
 
 def _idle(documents: Documents, body: Body) -> bool:
-    """Whether both clocks say so. The next token or version then comes from a clock that is past all earlier ones."""
+    """Return whether a document is idle according to both the store's clock and the local clock.
+
+    Tokens and versions are derived from the clock, so they keep increasing after an idle document is deleted.
+    """
     return min(documents.store_time() - body.at, documents.wall() - body.wall) > IDLE_S
 
 
 class Sweep:
-    """One pass over all documents. If its rule is started again after an error, it continues where it was."""
+    """One cleanup pass over all documents. If the rule is restarted after an error, it resumes where it left off."""
 
     def __init__(self, rules: LeaseRules) -> None:
         self._rules = rules
@@ -36,7 +39,7 @@ class Sweep:
         self._cursor: object | None = None
 
     def run(self) -> Rule[None]:
-        """Sweep, unless another process has begun to do so lately."""
+        """Delete unused documents, unless another process has recently started a sweep."""
         documents = self._documents
 
         def begin(draft: Draft[Body]) -> bool:
@@ -46,7 +49,7 @@ class Sweep:
         if self._prefixes is None:
             self._prefixes = list(_KINDS) if (yield from documents.change(Body, SWEPT, begin)).value else []
         while self._prefixes:
-            # A cursor can expire during an outage, so it is used only once.
+            # A cursor can expire during an outage, so it is not reused after a failure.
             cursor, self._cursor = self._cursor, None
             page, self._cursor = yield from documents.scan(self._prefixes[0], cursor)
             kind = _KINDS[self._prefixes.pop(0) if self._cursor is None else self._prefixes[0]]
@@ -66,13 +69,13 @@ class Sweep:
             return body.value is None and not body.keep
         if isinstance(body, NameBody):
             names = self._rules.names
-            names.tidy(body)
+            names.prune(body)
             if body.holders or body.candidates:
                 return False
             if body.unsettled:
-                # The holder must be gone from the store before its writes are settled. The next sweep deletes the document.
+                # Remove the holder from the store before invalidating its writes. The next sweep deletes the document.
                 name = key.removeprefix(NAMES)
-                yield from names.settle(name, (yield from names.tidied(name)))
+                yield from names.settle(name, (yield from names.pruned(name)))
                 return False
         return True
 
@@ -81,7 +84,8 @@ class Sweep:
         versions = {key: draft.seen.version for key, draft in drafts.items()}
         for key, draft in drafts.items():
             if isinstance(draft.body, NameBody) and draft.body.former:
-                # The next grant would not know these tokens any more, so their transactions must have ended by now.
+                # Deleting the document discards these tokens, so first verify that their fenced transactions have
+                # ended.
                 draft.fences, draft.body.former = tuple(each.token for each in draft.body.former), ()
                 fenced.append(documents.write(key, draft))
         if fenced:

@@ -1,4 +1,4 @@
-"""The queue of callers that wait for a name."""
+"""The queue of clients that are waiting for a lease."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
-from tenure.stores.rules.documents import EVERYBODY, Documents, Draft
+from tenure.stores.rules.documents import WAKE_ALL, Documents, Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES, has_room
 
 WAITERS_MAX: Final = 100
-# How long the first waiter has to take a free slot.
+# The time that the first waiter has to take a free slot before it is presumed dead.
 TURN_S: Final = 2.0
-# The same after an expiry. Every waiter knows when that is due, and the first one has often died together with the holder.
+# The time is shorter after a lease expires, because waiters know in advance when that will happen, and because the
+# first waiter has often died together with the holder.
 TURN_AFTER_EXPIRY_S: Final = 0.25
 
 
@@ -21,7 +22,7 @@ def is_first(body: NameBody, acquisition: str) -> bool:
 
 
 def join(draft: Draft[NameBody], waiter: StoredWaiter) -> None:
-    """A caller that finds the queue full waits outside it, and tries again with each poll."""
+    """Add a waiter to the queue. If the queue is full, the client keeps polling and tries to join again each time."""
     body = draft.body
     if waiter not in body.waiters and len(body.waiters) < WAITERS_MAX and has_room(draft, NOTES_MAX_BYTES):
         body.waiters += (waiter,)
@@ -39,8 +40,8 @@ def wake_first(draft: Draft[NameBody]) -> None:
         draft.wake = draft.wake or draft.body.waiters[0].id
 
 
-def call_next(documents: Documents, draft: Draft[NameBody]) -> None:
-    """Start the first waiter's turn if a slot is free. Candidates do not queue, so they are all woken."""
+def start_next_turn(documents: Documents, draft: Draft[NameBody]) -> None:
+    """If a slot is free, start the first waiter's turn. Candidates are not queued, so all of them are notified."""
     body = draft.body
     if body.holders and len(body.holders) >= min(each.max_leaders for each in body.holders):
         return
@@ -49,4 +50,4 @@ def call_next(documents: Documents, draft: Draft[NameBody]) -> None:
         body.turn = documents.stamp(TURN_AFTER_EXPIRY_S if expired else TURN_S)
     wake_first(draft)
     if body.candidates:
-        draft.wake = EVERYBODY
+        draft.wake = WAKE_ALL

@@ -1,7 +1,7 @@
-"""PostgreSQL 13 or later, with one row for each document.
+"""The adapter for PostgreSQL 13 or later.
 
-The provider uses psycopg 3, which reads URLs, ``PG…`` variables and TLS settings as ``psql`` does. Each call is one transaction
-and leaves no state in the session, so it also works behind a pooler such as PgBouncer.
+It uses psycopg 3, which handles URLs, ``PG*`` environment variables and TLS settings in the same way as ``psql``. Each
+call is one transaction and leaves no session state behind, so the adapter also works behind a pooler such as PgBouncer.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
-from tenure.stores.connections import Connections, share
+from tenure.stores.connections import Connections, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings
 from tenure.stores.providers.postgresql.batch import Batch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
@@ -29,14 +29,14 @@ logger = logging.getLogger(__name__)
 PAGE: Final = 500
 HEARTBEAT_S: Final = 5.0
 _CLOSE_WAIT_S: Final = 0.5
-# How long to wait for a locked row. In ``many``, other requests wait too.
+# How long to wait for a locked row. The wait is shorter in a batch, because it delays the other requests too.
 _ROW_WAIT_IN_BATCH: Final = "50ms"
 _ROW_WAIT_ALONE: Final = "1s"
 
 _BATCH: Final = f"CALL {schema.BATCH_PROCEDURE}($1, $2, $3, $4, NULL)"
 _SCAN: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}) FROM tenure_documents
     WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT $4"""
-# A commit waits for the standby only if its transaction has written to a logged table.
+# A commit waits for the standby only if the transaction wrote to a logged table, so this writes a dummy row.
 _REPLICATE: Final = """SET LOCAL client_min_messages = warning;
     INSERT INTO tenure_documents (namespace, key, version, token, value) VALUES ('', pg_backend_pid(), '', 0, '');
     DELETE FROM tenure_documents WHERE namespace = '' AND key = pg_backend_pid()::text"""
@@ -44,13 +44,14 @@ _TERMINATE: Final = f"""SELECT pg_terminate_backend(pid) FROM pg_locks
     WHERE locktype = 'advisory' AND mode = 'ShareLock' AND granted AND objsubid = 1 AND database = {schema.DATABASE_OID}
     AND (classid::bigint << 32 | objid::bigint) IN (
         SELECT {schema.fence_lock("$1", "$2", "token")} FROM unnest(string_to_array($3, ',')) token)"""
-# The installation that this session would use comes first.
+# Lists the schemas that contain tenure's tables, starting with the one that this session would use.
 _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)),
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = '{schema.BATCH_PROCEDURE}')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written'),
         EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'tenure_outbox')
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE relname = 'tenure_documents' AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
+    WHERE relname = 'tenure_documents'
+        AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
     ORDER BY array_position(current_schemas(true), nspname), nspname"""
 
 _PUBLICATIONS: Final = "SELECT DISTINCT pubname FROM pg_publication_tables WHERE tablename = 'tenure_documents'"
@@ -62,7 +63,7 @@ _LOCK_TIMEOUT: Final = "55P03"
 
 
 class PostgresStore(Store):
-    """See ``Store``."""
+    """Stores each document as one row of the table ``tenure_documents``."""
 
     batches = True
     scans_in_order = True
@@ -95,8 +96,8 @@ class PostgresStore(Store):
             self._create(schema.SETUP, deadline)
             for (publication,) in self._run(_PUBLICATIONS, deadline):
                 logger.warning(
-                    "store.published publication=%s hint=its subscribers stop until they have tenure's new tables, too. "
-                    "Run the SQL of tenure init --print on each of them",
+                    "store.published publication=%s hint=logical replication stops until the subscribers also have "
+                    "tenure's new tables. Run the SQL from tenure init --print on each subscriber",
                     publication.decode(errors="replace"),
                 )
             return promises
@@ -104,12 +105,14 @@ class PostgresStore(Store):
         if visible == b"f":
             raise UsageError(
                 f"tenure's tables are in the schema {name.decode()}, which is not in this connection's search_path",
-                "add it there to share the leases. To keep them apart, run the SQL of tenure init --print in your own schema",
+                "add that schema to the search_path to share its leases. "
+                "To keep separate leases, run the SQL from tenure init --print in your own schema",
             )
         if current == b"f":
             raise UsageError(
                 f"the tables in the schema {name.decode()} were created by an incompatible version of tenure",
-                f"stop all processes and run DROP TABLE IF EXISTS {schema.TABLE_NAMES}, which deletes all leases and records",
+                f"stop all processes and run DROP TABLE IF EXISTS {schema.TABLE_NAMES}, "
+                "which deletes all leases and records",
             )
         if has_outbox == b"f":
             quoted = name.decode().replace('"', '""')
@@ -117,7 +120,7 @@ class PostgresStore(Store):
         return promises
 
     def _create(self, sql: str, deadline: float) -> None:
-        """Another process may be running the same statements."""
+        """Run setup SQL, ignoring duplicate-object errors because another process may be running it concurrently."""
         try:
             self._run(sql, deadline)
         except RolledBack as error:
@@ -152,9 +155,9 @@ class PostgresStore(Store):
         while (rows := self._run(_SCAN, deadline, *asked)) and not rows[0][3]:
             self._run(epoch.ESTABLISH, deadline)
         found = {key.decode(): Seen(value, version.decode(), None, at.decode()) for key, value, version, at in rows}
-        if doubtful := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
+        if unconfirmed := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
             self._replicate(deadline)
-            self._unconfirmed.replicated(doubtful, read_at)
+            self._unconfirmed.replicated(unconfirmed, read_at)
         return found, rows[-1][0].decode() if len(rows) == limit else None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
@@ -162,7 +165,7 @@ class PostgresStore(Store):
         current = self.read("epoch", timeout).epoch
         rows = self._run(epoch.DESCRIBE, deadline, self.namespace, current)
         if not rows:
-            raise Unavailable("the epoch changed while it was being described")
+            raise Unavailable("the server crashed, failed over or was restored again during the call")
         began, last_write, database, timeline, examined_to = rows[0]
         return EpochInfo(
             current,
@@ -190,7 +193,8 @@ class PostgresStore(Store):
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         subscribe = f'LISTEN "tenure_{self.namespace}"'
-        # Borrowing from the pool keeps the total within max_connections. The loop ends only in ways that close the connection.
+        # Use a pooled connection to stay within max_connections. The connection is closed however the loop ends, so it
+        # is never reused while it is subscribed.
         with self._connections.lend(HEARTBEAT_S) as connection:
             connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
             woken("", "")
@@ -210,21 +214,22 @@ class PostgresStore(Store):
     def close(self) -> None:
         self._closing.set()
         self._connections.close()
-        # The process may exit next, so give the statements in progress a moment to cancel themselves.
+        # The process may be about to exit, so allow a moment for running statements to be cancelled on the server.
         with self._activity:
             self._activity.wait_for(lambda: not self._statements, _CLOSE_WAIT_S)
 
     def _connect(self, timeout: float) -> PostgresConnection:
         return PostgresConnection(
-            {"connect_timeout": math.ceil(share(timeout, self._hosts)), **self._options}, self._closing
+            {"connect_timeout": math.ceil(timeout_per_host(timeout, self._hosts)), **self._options}, self._closing
         )
 
     def _run(self, sql: str, deadline: float, *values: str | bytes) -> Rows:
         """Run one transaction. ``Unavailable`` and ``UsageError`` mean that it had no effect."""
-        failure: Exception = Unavailable("no answer in time")
+        failure: Exception = Unavailable("timed out waiting for a response")
         if self._closing.is_set() or deadline <= time.monotonic():
             raise failure
-        # An error inside this block closes the connections, so errors that leave them usable are raised after it.
+        # An exception inside this block closes all pooled connections, so errors that leave them usable are raised
+        # after it.
         with self._connections.lend(deadline - time.monotonic()) as connection:
             with self._activity:
                 self._statements += 1
@@ -232,15 +237,19 @@ class PostgresStore(Store):
                 if not self._closing.is_set() and deadline > time.monotonic():
                     return connection.execute(sql, values, deadline)
             except Cancelled as error:
-                # A server that is overloaded may have no free slot for a new connection.
+                # Keep the connection, because an overloaded server may have no slot for a new one.
                 failure = error
             except RolledBack as error:
                 if error.state in _FORBIDDEN:
-                    hint = f"let an administrator run this, which tenure init --print also shows:\n{schema.SETUP}"
+                    hint = (
+                        f"ask an administrator to run this SQL, which tenure init --print also shows:\n{schema.SETUP}"
+                    )
                     raise UsageError(error.detail, hint) from None
                 if error.state in _MISSING:
-                    # Creating them here would conflict with a restore that is in progress.
-                    raise Unavailable(f"tenure's tables are gone, so run tenure init ({error.detail})") from None
+                    # Do not recreate the tables here, because that would conflict with a restore that is in progress.
+                    raise Unavailable(
+                        f"tenure's tables are missing; run tenure init to recreate them ({error.detail})"
+                    ) from None
                 if error.state != _LOCK_TIMEOUT:
                     raise
                 failure = error
@@ -262,23 +271,23 @@ class PostgresStore(Store):
             self._run(epoch.ESTABLISH, deadline)
         answers, commit_level = batch.decode(reply)
         self._commit_levels.add(commit_level)
-        doubtful = self._unconfirmed.possibly_visible(
+        unconfirmed = self._unconfirmed.possibly_visible(
             (request.key, (answer if isinstance(answer, Seen) else answer[1]).version)
             for request, answer in zip(requests, answers, strict=True)
             if not isinstance(answer, Exception)
         )
-        if not doubtful:
+        if not unconfirmed:
             return answers
         try:
             if not (batch.durable and any(map(_swapped, answers))):
                 self._replicate(deadline)
         except Unavailable as error:
-            keys = {write.key for write in doubtful}
+            keys = {write.key for write in unconfirmed}
             for index, request in enumerate(requests):
                 if request.key in keys and not _swapped(answers[index]):
                     answers[index] = error
         else:
-            self._unconfirmed.replicated(doubtful, read_at)
+            self._unconfirmed.replicated(unconfirmed, read_at)
         return answers
 
     def _send(self, batch: Batch, deadline: float, row_wait: str) -> bytes | None:
@@ -294,7 +303,7 @@ class PostgresStore(Store):
         return reply
 
     def _replicate(self, deadline: float) -> None:
-        """Commit a write synchronously, which proves that the standby has everything that was visible before."""
+        """Commit a dummy write synchronously, which guarantees that all earlier commits have reached the standby."""
         try:
             self._run(_REPLICATE, deadline)
         except Exception as error:

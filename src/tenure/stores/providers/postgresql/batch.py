@@ -1,11 +1,11 @@
-"""The format of the batch procedure's requests and reply.
+"""Encodes the requests for the batch procedure, and decodes its reply.
 
 Records are separated by the ASCII character RS and their fields by US, neither of which can occur in a key or in JSON.
 
 - A read is ``key``, and a deletion is ``key, version``.
-- A write is ``key, version, new version, token, fences, wake, value``. Its version is empty if the key must be absent.
-- The reply starts with ``epoch, time, synchronous_commit``. Then each request has ``swapped``, ``locked``, ``found`` or ``blocked``.
-  The last two are followed by ``version, value`` if the key exists.
+- A write is ``key, version, new version, token, fences, wake, value``. Its version is empty if the key must not exist.
+- The reply starts with ``epoch, time, synchronous_commit``, followed by ``swapped``, ``locked``, ``found`` or
+  ``blocked`` for each request. The last two are followed by ``version, value`` if the key exists.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ _FIELD: Final = b"\x1f"
 
 
 class Batch:
-    """The requests of one call. The server gets them in key order, so that two batches cannot deadlock.
+    """The requests of one procedure call. They are sent in key order, so that two batches cannot deadlock.
 
     Attributes:
-        encoded: the procedure's argument.
+        encoded: the argument for the procedure.
         durable: the swaps that must survive a crash.
     """
 
@@ -35,7 +35,9 @@ class Batch:
         self.durable = [each for each in requests if isinstance(each, Swap) and each.new and each.new.durable]
 
     def decode(self, reply: bytes) -> tuple[list[Answer], str]:
-        """Return the answers in the original order of the requests, and the session's ``synchronous_commit``."""
+        """Return the results in the original order of the requests, and the session's
+        ``synchronous_commit`` setting.
+        """
         header, *records = reply.split(_RECORD)
         epoch, now, synchronous_commit = header.decode().split(_FIELD.decode())
         by_index = dict(zip(self._order, records, strict=True))

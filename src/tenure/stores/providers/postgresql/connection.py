@@ -1,6 +1,6 @@
-"""One connection whose statements have a deadline, and are cancelled on the server when it passes.
+"""A PostgreSQL connection that cancels a statement on the server when its deadline passes.
 
-Statements go through psycopg's low-level ``pq`` module, because only there can a client stop waiting for a server that hangs.
+It uses psycopg's low-level ``pq`` module, because the high-level API cannot stop waiting for an unresponsive server.
 """
 
 from __future__ import annotations
@@ -23,53 +23,56 @@ with extra("postgresql"):
     from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, TransactionStatus
 
 CANCEL_TIMEOUT_S: Final = 1.0
-# The server function that warns when a commit stops waiting for the synchronous standby.
+# The server function that emits a warning when a commit's wait for the synchronous standby is cancelled.
 _STANDBY_WAIT: Final = b"SyncRepWaitForLSN"
 _CANCEL_ATTEMPTS: Final = 2
 _CANCEL_ANSWER_S: Final = 0.1
-# An older libpq leaves the rest of a large TLS record in its buffer, where poll does not see it.
+# Older libpq versions can leave part of a large TLS record in a buffer that ``poll`` cannot see, so wake up regularly.
 _POLL_MS: Final = 20
-# Parameters for the pools of Prisma, Supabase and asyncpg.
-_FOREIGN: Final = re.compile(
+# URL parameters that are specific to Prisma, Supabase or asyncpg, and are ignored.
+_IGNORED_PARAMETERS: Final = re.compile(
     r"(pgbouncer|connection_limit|pool_timeout|command_timeout|supa|(prepared_)?statement_cache_size)="
 )
-# The SQLSTATE classes that prove a rollback. Others, such as a cancellation, can also arrive after a procedure has committed.
+# The SQLSTATE classes that guarantee a rollback. Other errors, such as a cancellation, can also arrive after the
+# procedure has committed.
 _ROLLED_BACK: Final = ("0A", "22", "23", "25", "2D", "3F", "40", "42", "55")
 
 Rows = list[list[Any]]
 
 
 class RolledBack(Unavailable):
-    """The server has rolled a statement back. ``state`` is the SQLSTATE."""
+    """The server rolled back the statement. ``state`` is the SQLSTATE code."""
 
     state = ""
 
 
 class Cancelled(TimeoutError):
-    """A statement timed out, and the server has stopped it. Its outcome is unknown, but the connection can be used again."""
+    """A statement timed out and was cancelled. Its outcome is unknown, but the connection can be reused."""
 
 
 def parse_url(url: str) -> dict[str, Any]:
-    """Return libpq's options for a URL that was written for psql, SQLAlchemy or another driver."""
+    """Convert a URL written for psql, SQLAlchemy or another driver to libpq connection options."""
     base, mark, query = url.partition(":")[2].replace(" ", "%20").partition("?")
     parameters, hosts = [], []
     for parameter in query.split("&"):
         if parameter.startswith("host="):
             hosts.append(unquote(parameter.removeprefix("host=")))
         elif parameter.startswith("options=") and "%20" not in parameter:
-            # SQLAlchemy and urlencode write a space as a plus sign, which libpq takes literally.
+            # SQLAlchemy and urlencode encode a space as a plus sign, which libpq does not decode.
             parameters.append(parameter.replace("+", "%20"))
-        elif not _FOREIGN.match(parameter):
-            # asyncpg calls the parameter ``ssl``. libpq itself knows ``ssl=true``.
+        elif not _IGNORED_PARAMETERS.match(parameter):
+            # asyncpg uses ``ssl`` instead of ``sslmode``. libpq already understands ``ssl=true``.
             parameters.append(re.sub("^ssl=(?!true$)", "sslmode=", parameter))
     try:
         return conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join([*parameters, *_host_parameters(hosts)])}")
     except psycopg.Error as error:
-        raise UsageError(f"the URL cannot be read: {str(error).strip()}", "write it as for psql") from None
+        raise UsageError(
+            f"cannot parse the PostgreSQL URL: {str(error).strip()}", "use a connection URI that psql accepts"
+        ) from None
 
 
 def _host_parameters(hosts: list[str]) -> list[str]:
-    """SQLAlchemy writes several servers as ``host=a:1&host=b:2``, where libpq needs ``host=a,b&port=1,2``."""
+    """Convert SQLAlchemy's multi-host syntax, ``host=a:1&host=b:2``, to libpq's ``host=a,b&port=1,2``."""
     found = [re.fullmatch(r"([^:/,]+):(\d+)", host) for host in hosts]
     names = ",".join(each[1] if each else host for each, host in zip(found, hosts, strict=True))
     ports = ",".join(each[2] if each else "" for each in found)
@@ -77,11 +80,11 @@ def _host_parameters(hosts: list[str]) -> list[str]:
 
 
 class PostgresConnection:
-    """A connection for one thread at a time. Close it after any error other than ``RolledBack`` or ``Cancelled``.
+    """A connection for use by one thread at a time. Close it after any error except ``RolledBack`` or ``Cancelled``.
 
     Args:
-        options: for libpq.
-        closing: once this is set, a statement in progress is cancelled.
+        options: the libpq connection options.
+        closing: an event that cancels the running statement when it is set.
     """
 
     def __init__(self, options: dict[str, Any], closing: threading.Event) -> None:
@@ -94,7 +97,8 @@ class PostgresConnection:
         self._closing = closing
         self._pq = self._connection.pgconn
         self._poll = select.poll()
-        # The handler must not refer to self, because a reference cycle would delay closing a forgotten connection.
+        # The handler must not refer to self, because a reference cycle would delay the cleanup of an unclosed
+        # connection.
         notices: list[bytes | None] = []
         self._notice_sources = notices
         self._pq.notice_handler = lambda notice: notices.append(notice.error_field(DiagnosticField.SOURCE_FUNCTION))
@@ -104,7 +108,7 @@ class PostgresConnection:
         """Run ``sql`` as one transaction, and return the rows of its last statement as bytes.
 
         Raises:
-            RolledBack: it had no effect. After any other error, the outcome is unknown.
+            RolledBack: the transaction had no effect. After any other error, the outcome is unknown.
         """
         self._notice_sources.clear()
         if values:
@@ -114,7 +118,7 @@ class PostgresConnection:
         try:
             result = self._last_result(lambda: time.monotonic() > deadline or self._closing.is_set())
         except TimeoutError as error:
-            # A primary that waits for its standby may have been replaced by it, so the next call must connect anew.
+            # If the commit was waiting for a standby, that standby may have been promoted, so force a reconnect.
             if self._cancel() and _STANDBY_WAIT not in self._notice_sources:
                 raise Cancelled(*error.args) from None
             raise
@@ -144,7 +148,7 @@ class PostgresConnection:
             while (sending := pq.flush()) or pq.is_busy():
                 self._wait(select.POLLIN | select.POLLOUT if sending else select.POLLIN, _POLL_MS)
                 if expired() and pq.is_busy():
-                    raise TimeoutError("no answer in time")
+                    raise TimeoutError("timed out waiting for a response")
             if (result := pq.get_result()) is None:
                 break
             failed = result.status == ExecStatus.FATAL_ERROR and not cancelled
@@ -156,12 +160,11 @@ class PostgresConnection:
         return last
 
     def _cancel(self) -> bool:
-        """Stop the statement, because a backend that waits for a lock or a standby does not notice a closed connection.
+        """Cancel the running statement, and return whether the connection can be reused.
 
-        The connection stays open until the server answers, since PgBouncer forwards a cancel request only for a connected
-        client. The request is repeated because the server ignores one that overtakes its statement.
-
-        Returns whether the connection is ready for another statement.
+        Closing the connection is not enough, because the server does not notice that while it waits for a lock or a
+        standby. The connection stays open until the server responds, since PgBouncer only forwards cancel requests for
+        connected clients. The request is repeated because the server ignores it if it arrives before the statement.
         """
         with contextlib.suppress(psycopg.Error, OSError, RuntimeError):
             for _ in range(_CANCEL_ATTEMPTS):
@@ -181,7 +184,8 @@ class PostgresConnection:
         if psycopg.capabilities.has_cancel_safe():
             self._connection.cancel_safe(timeout=CANCEL_TIMEOUT_S)
         elif psycopg.pq.__impl__ == "python":
-            # Before libpq 17, the request blocks without a timeout. Only this implementation releases the GIL meanwhile.
+            # Before libpq 17, a cancel request blocks without a timeout, so it runs on a thread. Only psycopg's pure
+            # Python implementation releases the GIL during the call.
             thread = threading.Thread(target=_send, args=(self._pq.get_cancel(),), name="tenure-cancel", daemon=True)
             thread.start()
             thread.join(CANCEL_TIMEOUT_S)

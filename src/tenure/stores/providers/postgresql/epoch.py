@@ -1,7 +1,8 @@
-"""The SQL that starts and describes an epoch.
+"""The SQL that starts a new epoch after a crash, failover or restore, and describes that event.
 
-Every batch checks the row in ``tenure_epoch``. If it is missing or a copy, or if the server has restarted, the batch does nothing
-and the provider runs ``ESTABLISH``. So the facts about an event are recorded once, before anything is written in the new epoch.
+Every batch checks the row in ``tenure_epoch``. If the row is missing or was copied from elsewhere, or if the server has
+restarted, the batch does nothing and the adapter runs ``ESTABLISH``. The details of the event are therefore recorded
+exactly once, before anything is written in the new epoch.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ def _optional(variable: str, query: str) -> str:
     return f"BEGIN {variable} := ({query}); EXCEPTION WHEN OTHERS THEN END;"
 
 
-# Only the first keys of each namespace are read, so that a large table cannot delay the recovery. Leases sort before records.
+# Only this many keys are examined per namespace, so that a large table cannot delay recovery. Lease keys sort before
+# record keys, so they are examined first.
 EXAMINED_KEYS: Final = 10_000
 _NEWEST_WRITES: Final = f"""
     WITH RECURSIVE spaces (name) AS (
@@ -29,14 +31,17 @@ _NEWEST_WRITES: Final = f"""
     INTO newest_writes, newest_write
     FROM spaces, LATERAL (
         SELECT max(written) newest, CASE WHEN count(*) = {EXAMINED_KEYS} THEN max(key) END examined_to
-        FROM (SELECT key, written FROM tenure_documents WHERE namespace = name ORDER BY key LIMIT {EXAMINED_KEYS}) first_keys
+        FROM (
+            SELECT key, written FROM tenure_documents WHERE namespace = name ORDER BY key LIMIT {EXAMINED_KEYS}
+        ) first_keys
     ) found
     WHERE name IS NOT NULL;"""
 
 # Each of these times is at or after the end of the previous epoch, so the earliest one is the best estimate.
-# - The WAL writer starts when recovery ends. Only members of pg_read_all_stats can see when that was.
+# - The WAL writer starts when recovery ends. Its start time is visible only to members of pg_read_all_stats.
 # - A checkpoint follows every recovery, but later checkpoints replace it. Its time is rounded down to a second.
-# - Crash recovery resets the statistics. A promotion does not, so they count only if the timeline is unchanged.
+# - Crash recovery resets the statistics. A promotion does not, so the reset time is used only if the timeline is
+#   unchanged.
 _WAL_WRITER: Final = "SELECT max(backend_start) FROM pg_stat_activity WHERE backend_type = 'walwriter'"
 _CHECKPOINT: Final = (
     "SELECT checkpoint_time + interval '1s' FROM pg_control_checkpoint() WHERE timeline_id::text = this_timeline"
@@ -63,7 +68,8 @@ DECLARE
 BEGIN
     LOCK tenure_documents IN ROW EXCLUSIVE MODE;
     -- pg_restore creates the indexes last. Without them, a write is not a compare-and-swap.
-    IF (SELECT count(*) FROM pg_constraint WHERE conrelid = 'tenure_documents'::regclass AND contype IN ('p', 'u')) < 2 THEN
+    IF (SELECT count(*) FROM pg_constraint
+        WHERE conrelid = 'tenure_documents'::regclass AND contype IN ('p', 'u')) < 2 THEN
         RAISE 'tenure_documents lacks its primary key or unique constraint, so a restore is in progress or has failed'
             USING ERRCODE = 'object_not_in_prerequisite_state';
     END IF;
@@ -100,7 +106,8 @@ BEGIN
     INSERT INTO tenure_epoch VALUES (
         CASE WHEN is_new THEN '{FIRST_EPOCH}' ELSE '' END || gen_random_uuid(),
         pg_current_xact_id()::xid, {DATABASE_OID}, 'tenure_documents'::regclass, pg_postmaster_start_time(),
-        least(clock_timestamp(), (SELECT min(at) FROM unnest(recovered) at WHERE at > coalesce(newest_write, '-infinity'))),
+        least(clock_timestamp(),
+            (SELECT min(at) FROM unnest(recovered) at WHERE at > coalesce(newest_write, '-infinity'))),
         newest_writes
     );
 END $$"""

@@ -1,4 +1,4 @@
-"""The SQL for the table ``tenure_outbox``, into which the user's transactions insert their submissions."""
+"""The SQL for the ``tenure_outbox`` table, through which an application submits runs in its own transactions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tenure.stores.providers.postgresql.connection import Rows
 from tenure.stores.providers.postgresql.schema import DATABASE_OID
 from tenure.stores.rules.names import RECORDS
 
-# A physical copy has the same object ids as its original, but its server was started at another time.
+# The server's start time is included because a physical copy has the same object ids as the original database.
 _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
     {DATABASE_OID}, to_regclass('tenure_outbox')::oid)"""
 _INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value) VALUES (?, ?, ?))
@@ -25,7 +25,10 @@ _BACKLOG: Final = (
 
 
 class PostgresOutbox:
-    """See ``Outbox``. ``run`` executes one statement, with a deadline and values, on one of the store's connections."""
+    """The PostgreSQL implementation of ``Outbox``.
+
+    ``run`` is a function that takes a statement, a deadline and parameters, and executes it on a pooled connection.
+    """
 
     identity_query = _IDENTITY
 
@@ -33,7 +36,8 @@ class PostgresOutbox:
         self._namespace, self._run = namespace, run
 
     def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
-        # Listeners pass a notification on to the job engine if it is about a record.
+        # The payload uses the key prefix for records, because listeners forward only those notifications to job
+        # workers.
         return _INSERT, self._namespace, job, value, f"tenure_{self._namespace}", f"{RECORDS} {message}"
 
     def identity(self, timeout: float) -> str:

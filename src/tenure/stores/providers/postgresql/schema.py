@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 BATCH_PROCEDURE: Final = "tenure_batch_v1"
-"""The name carries the version of the schema. Change it whenever tables or routines change incompatibly."""
+"""The name includes the schema version. Change it whenever the tables or routines change incompatibly."""
 
 _TABLES: Final = """\
 CREATE TABLE tenure_documents (
@@ -34,7 +34,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS tenure_epoch (
 );
 -- A row without an id marks a new installation.
 INSERT INTO tenure_epoch SELECT WHERE NOT EXISTS (SELECT FROM tenure_database);
-"""
+"""  # noqa: E501
 
 _ANY_FENCE: Final = "hashtextextended('tenure_fence', 0)"
 
@@ -57,7 +57,7 @@ def fence_lock(namespace: str, key: str, token: str) -> str:
     return f"hashtextextended('tenure_fence ' || {namespace} || ' ' || {key} || ' ' || {token}, 0)"
 
 
-# The lock comes before the check, so a takeover either finds the lock held or is visible to the check.
+# The lock is taken before the lease is checked, so a concurrent takeover either sees the lock or is seen by the check.
 _FENCE: Final = f"""
 CREATE OR REPLACE FUNCTION tenure_fence(name text, token bigint, namespace text DEFAULT 'default', idle_ms integer DEFAULT 30000)
 RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
@@ -86,18 +86,19 @@ BEGIN
         PERFORM set_config('idle_in_transaction_session_timeout', $4::text, true);
     END IF;
 END $$;
-"""
+"""  # noqa: E501
 
 DATABASE_OID: Final = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 IS_ORIGINAL: Final = f"xmin = written_by AND table_oid = 'tenure_documents'::regclass AND database_oid = {DATABASE_OID}"
-"""SQL that is true for a row of ``tenure_epoch`` or ``tenure_database`` unless it was copied from elsewhere."""
+"""An SQL condition that is true for a row of ``tenure_epoch`` or ``tenure_database`` unless it was copied there."""
 CURRENT_EPOCH: Final = f"""SELECT min(id) FROM tenure_epoch
     HAVING every(({IS_ORIGINAL}
         AND server_started = pg_postmaster_start_time()) IS TRUE)"""
-"""A query for the epoch. It has no result if the epoch must be established first."""
+"""A query for the current epoch. It returns no rows if a new epoch has to be established first."""
 
-# A procedure has two advantages over separate statements. The server caches its plans, even behind a pooler. And it commits
-# before it sends the reply, so a client that freezes or stops reading never holds a row lock. batch.py describes the format.
+# A procedure has two advantages over separate statements. The server caches its query plans, even behind a pooler. It
+# also commits before sending the reply, so a client that freezes or stops reading never holds a row lock. See batch.py
+# for the request format.
 _BATCH: Final = f"""
 CREATE OR REPLACE PROCEDURE {BATCH_PROCEDURE}(space text, requests text, durable boolean, row_wait text, INOUT reply text)
 LANGUAGE plpgsql AS $$
@@ -181,7 +182,7 @@ BEGIN
     END IF;
     COMMIT;
 END $$;
-"""
+"""  # noqa: E501
 
 _OUTBOX: Final = """
 -- Your transactions insert their submitted runs here, and workers move them to tenure_documents.
@@ -205,4 +206,4 @@ DO $$ BEGIN REVOKE ALL ON {TABLE_NAMES} FROM anon, authenticated; EXCEPTION WHEN
 
 SETUP: Final = _TABLES + _OUTBOX + _TRUNCATE_TRIGGER + _FENCE + _BATCH + _PRIVILEGES
 OUTBOX_SETUP: Final = _OUTBOX + _PRIVILEGES
-"""For an installation whose outbox alone has been dropped, as by a migration tool that does not know the table."""
+"""The SQL that recreates only the outbox, for example after a migration tool has dropped the table."""

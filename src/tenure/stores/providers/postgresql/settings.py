@@ -1,4 +1,4 @@
-"""Derives the promises from the server's settings and its replication connections."""
+"""Derives the store's guarantees from the server's settings and replication connections."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from tenure.core.errors import Unavailable
 from tenure.core.promises import Promises
 from tenure.stores.store import Durability
 
-# An ordinary role sees only the process id and the application name in pg_stat_replication, so other views identify backups
-# and logical replication. A role that sees more can rely on the replay position, which only a standby reports.
+# An unprivileged role sees only the process id and application name in pg_stat_replication, so other views are used to
+# recognize backups and logical replication. A privileged role can also check the replay position, which only standbys
+# report.
 QUERY: Final = """SELECT pg_is_in_recovery(), current_setting('fsync'), current_setting('synchronous_commit'),
     current_setting('synchronous_standby_names'), (
     SELECT json_agg(json_build_array(r.application_name, CASE
@@ -24,10 +25,13 @@ QUERY: Final = """SELECT pg_is_in_recovery(), current_setting('fsync'), current_
         ELSE 'standby' END))
     FROM pg_stat_replication r)"""
 
-_POOLED: Final = "A connection pooler is in use, so waiters poll. Connect directly for a quicker hand-over"
-_NOT_FLUSHED: Final = "A crash loses confirmed writes. Set fsync and synchronous_commit to on"
+_POOLED: Final = (
+    "A connection pooler is in use, so waiters poll instead of being notified. Connect directly for faster takeovers"
+)
+_NOT_FLUSHED: Final = "A crash can lose committed writes. Set fsync and synchronous_commit to on"
 _ASYNCHRONOUS: Final = (
-    "A failover loses the writes that a replica lacks. Name a standby in synchronous_standby_names if no job may repeat"
+    "Replication is asynchronous, so a failover can lose recent writes. "
+    "List a standby in synchronous_standby_names if jobs must never run twice"
 )
 _NOT_AWAITED: Final = (
     "A failover can lose writes, because commits do not wait for the standby's disk. Set synchronous_commit to on"
@@ -35,12 +39,12 @@ _NOT_AWAITED: Final = (
 
 
 def interpret(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> tuple[Promises, Durability]:
-    """Interpret the result of ``QUERY``.
+    """Return the guarantees and the durability that follow from the result of ``QUERY``.
 
     Args:
-        row: the result.
-        other_commit_levels: ``synchronous_commit`` in the other sessions. A setting of the role or the database applies only to
-            sessions that start after it, so they can differ.
+        row: the row that ``QUERY`` returned.
+        other_commit_levels: the values of ``synchronous_commit`` in tenure's other sessions. They can differ, because a
+            role or database setting applies only to sessions that start after it was changed.
         pooled: whether the connection goes through a pooler.
     """
     in_recovery, fsync, commit_level, standby_names, senders = ((each or b"").decode(errors="replace") for each in row)
@@ -66,7 +70,7 @@ def interpret(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> 
 
 
 def _standby_may_lag(standby_names: str, senders: list[list[str]]) -> bool:
-    """Whether there is a standby, and a commit can succeed without any standby."""
+    """Return whether a standby is connected, but commits can succeed without reaching any standby."""
     if not any(kind == "standby" for _, kind in senders):
         return False
     counted = re.fullmatch(r"\s*(?:first|any)?\s*(\d+)\s*\((.*)\)\s*", standby_names.lower(), re.DOTALL)

@@ -1,7 +1,8 @@
-"""Remembers the writes that may be visible on the primary although no synchronous standby has them.
+"""Tracks writes that may be visible on the primary without having reached a synchronous standby.
 
-Cancelling a commit that waits for a standby does not undo it. tenure treats a write that it finds later as successful, so the
-provider must not show it such a write until a later commit has been replicated, which also replicates everything before it.
+Cancelling a commit that is waiting for a standby does not roll it back. tenure treats a write as successful if it later
+reads it back, so the adapter must not return such a write until it is known to be replicated. A later synchronous
+commit proves that, because replication preserves the commit order.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Final
 
 from tenure.stores.store import Swap
 
-# No statement that was sent this long ago is still expected to commit.
+# A statement that was sent this long ago is assumed to have either committed or failed.
 _FORGET_AFTER_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class UnconfirmedWrite:
-    """A durable swap: its key, the version that it expected, and when it was sent, by the monotonic clock."""
+    """A durable swap: its key, the version that it expected, and the monotonic time at which it was sent."""
 
     key: str
     expected: object
@@ -28,14 +29,16 @@ class UnconfirmedWrite:
 
 
 class Unconfirmed:
-    """The writes that are in progress or had an unknown outcome. Thread-safe."""
+    """A thread-safe set of the writes that are in flight or whose outcome is unknown."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._by_key: dict[str, set[UnconfirmedWrite]] = {}
 
     def add(self, swaps: Iterable[Swap]) -> list[UnconfirmedWrite]:
-        """Note swaps before they are sent, because another thread may read their keys before this one learns the outcome."""
+        """Register swaps before they are sent, because another thread may read their keys before the
+        response arrives.
+        """
         writes = [UnconfirmedWrite(swap.key, swap.version, time.monotonic()) for swap in swaps]
         with self._lock:
             for write in writes:
@@ -52,13 +55,17 @@ class Unconfirmed:
                     self._by_key.pop(write.key, None)
 
     def possibly_visible(self, versions: Iterable[tuple[str, object]]) -> list[UnconfirmedWrite]:
-        """Return the writes that may have happened, given the keys and versions that were just seen."""
+        """Return the writes that may have been applied, given the keys and versions that were just read."""
         with self._lock:
             return [write for key, seen in versions for write in self._by_key.get(key, ()) if write.expected != seen]
 
     def replicated(self, visible: list[UnconfirmedWrite], read_at: float) -> None:
-        """Note a synchronous commit after the read that found ``visible``, which was sent at ``read_at``."""
+        """Forget the writes in ``visible``, which a synchronous commit has since replicated.
+
+        ``read_at`` is the time at which the read that found them was sent.
+        """
         with self._lock:
             old = [each for key in self._by_key.values() for each in key if each.sent < read_at - _FORGET_AFTER_S]
-        # A write that was sent after the read may expect a newer version than the read saw, so it can still happen.
+        # Keep writes that were sent after the read. They may expect a newer version than it saw, so they can still be
+        # applied.
         self.remove(old + [write for write in visible if write.sent < read_at])
