@@ -1,0 +1,1 @@
+"""The formulas of ``docs/capacity.md``, and the measurements and simulations that check them."""
