@@ -1,6 +1,6 @@
-"""``python -m cluster``: the command line, also where there is no checkout.
+"""Makes ``python -m cluster`` an alias of the ``tenure`` command.
 
-Nothing in ``tenure`` imports this module: a program may have a ``cluster`` of its own.
+The ``tenure`` package never imports this module, because an application may have its own module named ``cluster``.
 """
 
 from __future__ import annotations

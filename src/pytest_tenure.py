@@ -1,6 +1,7 @@
-"""The pytest plugin ``tenure``: fixtures for one process, for a coordinator that your test controls, and for a real raft group.
+"""The ``tenure`` pytest plugin, with fixtures for a local coordinator, a fake coordinator and a real Raft group.
 
-A module beside the packages, so that tests without these fixtures import nothing of ``tenure``. ``-p no:tenure`` switches it off.
+This is a top-level module so that test suites that do not use the fixtures never import ``tenure``. Disable the plugin
+with ``-p no:tenure``.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ def _end(coordinator: Coordinator) -> None:
     from tenure.core.runtime import logs
 
     coordinator.close(limit=0)
-    # Its log lines belong to this test, not to the next one.
+    # Flush the coordinator's log records now, so that pytest does not attribute them to the next test.
     logs.flush()
 
 
 @pytest.fixture
 def tenure_local() -> Iterator[Coordinator]:
-    """``tenure.local()``: a coordinator of this process alone, with real time."""
+    """An in-process coordinator from ``tenure.local()`` that uses the real clock."""
     import tenure
 
     coordinator = tenure.local()
@@ -37,8 +38,7 @@ def tenure_local() -> Iterator[Coordinator]:
 
 @pytest.fixture
 def tenure_fake() -> Iterator[FakeCoordinator]:
-    """A ``tenure.testing.FakeCoordinator``: its ``clock`` stands still until your test moves it, and you can make it lose
-    leases."""
+    """A ``tenure.testing.FakeCoordinator``, whose clock only advances when your test advances it."""
     from tenure.testing import FakeCoordinator
 
     coordinator = FakeCoordinator()
@@ -48,7 +48,7 @@ def tenure_fake() -> Iterator[FakeCoordinator]:
 
 @pytest.fixture(scope="session")
 def tenure_group(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
-    """A real raft group of three node processes on this machine, one for the whole session. Use another name in each test."""
+    """A Raft group of three local processes. All tests share it, so use different lease names in each test."""
     from tenure.testing import NodeGroup
 
     with NodeGroup(tmp_path_factory.mktemp("tenure")) as group:
@@ -58,7 +58,7 @@ def tenure_group(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 @pytest.fixture
 def tenure_coordinator(tenure_group: NodeGroup) -> Iterator[Coordinator]:
-    """A client of ``tenure_group``. All nodes run and serve, even if the test before has killed or frozen some."""
+    """A coordinator connected to ``tenure_group``. Nodes that an earlier test killed or froze are running again."""
     import tenure
 
     tenure_group.start()
@@ -67,10 +67,10 @@ def tenure_coordinator(tenure_group: NodeGroup) -> Iterator[Coordinator]:
     _end(coordinator)
 
 
-# The older kind of wrapper, which every pytest from 7 on knows.
+# An old-style hook wrapper, because pytest 7 does not support the new style.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Show the end of each node's log if a test with the raft group failed."""
+    """Add the last lines of each node's log to the report when a test that uses the Raft group fails."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     group = item.config.stash.get(_GROUP, None)

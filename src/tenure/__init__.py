@@ -1,6 +1,4 @@
-"""Elect who does a job: leases and fencing tokens from a Raft group of your own processes.
-
-Knows: which names are public. Must not know: how anything is done.
+"""Leader election, leases and durable jobs, on an embedded Raft group or a database that you already run.
 
 >>> import tenure
 >>> with tenure.local() as coordinator:
@@ -8,8 +6,9 @@ Knows: which names are public. Must not know: how anything is done.
 ...     elector.run_if_leader("nightly-report", lambda: "report written")
 'report written'
 
-``tenure.local()`` is one process without a network; ``tenure.connect("host:port,host:port")`` reaches nodes that run elsewhere;
-``tenure.join("host:port", peers)`` makes this process a node. Everything else is the same for all of them.
+Everything starts with a coordinator. ``tenure.local()`` creates one for a single process, ``tenure.connect(...)``
+connects to a store such as PostgreSQL or to remote Raft nodes, and ``tenure.join("host:port", peers)`` runs a Raft node
+inside this process. The rest of the API is the same for all three.
 """
 
 from __future__ import annotations
@@ -92,9 +91,11 @@ else:
             "_connect_raft": "join local",
             "_serve": "serve",
             "core.coordinator": "Coordinator",
-            "core.errors": "CoordinationError UsageError Unavailable Indeterminate LeaseLostError NotLeaderError FencedError",
+            "core.errors": "CoordinationError UsageError Unavailable Indeterminate "
+            "LeaseLostError NotLeaderError FencedError",
             "core.lease": "Lease",
-            "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions leader_only current_lease assert_leader",
+            "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions "
+            "leader_only current_lease assert_leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
             "jobs": "job NonRetryableError NotDone scheduled",
             "strategic.elector": "StrategicLeaderElector",

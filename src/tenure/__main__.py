@@ -1,4 +1,4 @@
-"""``python -m tenure``: the command line ``tenure``."""
+"""Runs the ``tenure`` command as ``python -m tenure``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Opens coordinators. Only this module and ``_connect_raft`` know which backends exist."""
+"""``tenure.connect``, which picks the backend for a target and opens a coordinator on it."""
 
 from __future__ import annotations
 
@@ -25,15 +25,19 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 
-def names_nodes(target: object) -> bool:
-    """Whether a target is for raft nodes. Raises UsageError, without quoting it, for a text that may be a bad URL with a password."""
+def is_raft_target(target: object) -> bool:
+    """Return whether a connection target refers to Raft nodes, rather than to a store or ``"local"``.
+
+    Raises UsageError for a malformed URL. The message does not include the URL, because it may contain a password.
+    """
     if not isinstance(target, str):
         return True
     if lookup.is_url(target) or target.strip() == "local":
         return False
     if re.search("[@=]|://", re.sub("unix:(?!//[^/])[^,]*", "", target)):
         raise UsageError(
-            "the target is neither host:port nor a URL", "give a URL such as postgresql://user:password@host/database"
+            "the connection target is not a valid host:port or URL",
+            "pass a URL such as postgresql://user:password@host/database",
         )
     return True
 
@@ -48,53 +52,61 @@ def connect(
     role: str = "client",
     wait: bool = True,
 ) -> Coordinator:
-    """Connect to raft nodes that run elsewhere, or to a store such as PostgreSQL or Redis.
+    """Connect to a store such as PostgreSQL or Redis, or to remote Raft nodes.
 
-    You may call this at import, before a server forks its workers. Each process starts its own threads and connections on first use.
+    It is safe to call this at import time, before a server forks its workers. Each process starts its own threads and
+    connections on first use.
 
     Args:
-        target: the URL of a store, ``"local"`` for ``tenure.local()``, or raft nodes: ``"host:port,host:port"``, ``"unix:/path"``, or a
-            sequence of such. Name all nodes: a client that knows only one loses its leases if that one fails. None: ``TENURE_CONNECT``.
-            A URL may also be an object, such as pydantic's ``PostgresDsn`` or SQLAlchemy's ``engine.url``.
-            For raft nodes, ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and ``_CA`` then stand in for ``secret`` and ``tls``.
-        namespace: keeps applications apart that share a store. None: the URL's parameter ``namespace``, or ``"default"``.
-        secret: the raft group's secret, or a mapping from roles to secrets, of which the client uses that of ``role``. None: no secret.
-        tls: for raft nodes: this client's certificate, its key, and the authority that signed all certificates. None: no TLS.
-        timeout: seconds, 0.001 to 1 day: for this first contact, and the coordinator's default.
-        role: ``"client"``, or ``"admin"`` for operators' verbs. On a store, the account's permissions count instead.
-        wait: False returns at once, so that your program starts although nothing answers yet. Until then, verbs raise ``Unavailable``,
-            and latches and schedules wait.
+        target: a store URL, ``"local"`` for ``tenure.local()``, or the addresses of Raft nodes
+            (``"host:port,host:port"``, ``"unix:/path"``, or a sequence of addresses). List all nodes, because a client
+            that knows only one loses its leases when that node fails. A URL may also be an object, such as pydantic's
+            ``PostgresDsn`` or SQLAlchemy's ``engine.url``. Defaults to the environment variable ``TENURE_CONNECT``, in
+            which case ``secret`` and ``tls`` default to ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and
+            ``_CA``.
+        namespace: separates applications that share a store. Defaults to the URL's ``namespace`` parameter, or
+            ``"default"``.
+        secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
+            the entry for ``role``.
+        tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
+        timeout: seconds (0.001 to 1 day) to wait for the first connection. It is also the default timeout of the
+            coordinator's methods.
+        role: ``"client"``, or ``"admin"`` for administrative methods such as ``revoke``. Stores ignore this and rely on
+            the database account's permissions.
+        wait: if False, return immediately, so that your application can start while the backend is down. Until it is
+            reachable, methods raise ``Unavailable``, and latches and schedules wait.
 
     Returns:
-        A coordinator. With ``wait``, the store or one node has answered; a raft group may still be without a leader.
+        A coordinator. With ``wait=True``, the store or at least one node has responded, although a Raft group may not
+        have elected a leader yet.
 
     Raises:
-        UsageError: a bad argument, or the store's client library is not installed. Nothing was opened.
-        Unavailable: no answer in time. The message says what went wrong.
-        AuthenticationError: the store, or every node, refused this client.
-        ProtocolError: something answered at every address, but no node of this version.
+        UsageError: an argument is invalid, or the store's client library is not installed. Nothing was opened.
+        Unavailable: the backend did not respond within ``timeout``.
+        AuthenticationError: the store, or every Raft node, rejected the credentials.
+        ProtocolError: every address responded, but none of them is a compatible tenure node.
     """
     target = lookup.unwrap(target)
     by_environment = target is None
     if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
         raise UsageError(
-            "TENURE_CONNECT is not set", "set it, or give connect the addresses of the nodes or the URL of a store"
+            "TENURE_CONNECT is not set", "set it, or pass a store URL or the addresses of Raft nodes to connect()"
         )
     if isinstance(target, str) and lookup.is_url(target):
         from tenure.stores import connect as stores
 
         if secret is not None or tls is not None:
             raise UsageError(
-                "secret and tls are for raft nodes", "a store takes its credentials and TLS settings from its URL"
+                "secret and tls only apply to Raft nodes", "put a store's credentials and TLS settings in its URL"
             )
         return stores.connect(lookup.find(target, namespace), arguments.timeout_s(timeout), wait)
-    if not names_nodes(target):
+    if not is_raft_target(target):
         from tenure.cluster.embedded import local
 
-        # Each one is apart from all others, whatever the namespace.
+        # Every local coordinator is already isolated from all others, so the namespace is ignored.
         return local()
     if namespace is not None:
-        raise UsageError("namespace is for stores", "on a raft group, use for_tenant or a prefix for your names")
+        raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
     from tenure.cluster.client.connect import connect as connect_to_nodes
 
     if by_environment:
@@ -105,7 +117,7 @@ def connect(
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
-    """Return the secret and the files of TLS. What is None comes from the variables that the command line reads, too."""
+    """Return the secret and TLS settings, falling back to the same environment variables as the command line."""
     from tenure.cluster.net.secrets import read_secrets
     from tenure.cluster.net.tls import Tls
 
@@ -115,15 +127,16 @@ def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
     if tls is None and any(files.values()):
         for name, file in files.items():
             if not file:
-                raise UsageError(f"{name} is not set", f"TLS needs all of {', '.join(files)}")
+                raise UsageError(f"{name} is not set", f"to use TLS, set all of {', '.join(files)}")
         tls = Tls(*files.values())
     return secret, tls
 
 
 def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:
-    """Return the form for tasks of a function that opens a coordinator.
+    """Wrap a blocking function that opens a coordinator as a coroutine function.
 
-    It calls the function on a thread, which is not of the loop's executor: the loop and the interpreter would wait for that at their end.
+    The function runs on its own daemon thread rather than in the loop's executor, because the loop and the interpreter
+    wait for executor threads when they shut down.
     """
 
     @functools.wraps(start)
@@ -151,8 +164,8 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
             raise
 
     started.__doc__ = (
-        f"Await ``{start.__name__}``, with its arguments and errors, and get an ``AsyncCoordinator``.\n\n"
-        "If the call is cancelled, the coordinator is closed as soon as it is there."
+        f"The asyncio version of ``{start.__name__}``. It takes the same arguments and returns an ``AsyncCoordinator``."
+        "\n\nIf the call is cancelled, the coordinator is closed as soon as it has been opened."
     )
     return started
 

@@ -1,4 +1,4 @@
-"""Opens coordinators that are raft nodes. This lies apart from ``_connect``, so that a program on a store never loads the raft code."""
+"""Opens coordinators that embed a Raft node. Separate from ``_connect`` so that store users never import Raft code."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ join_or_connect_async = awaitable(join_or_connect)
 
 
 def local_async(*, node_id: str | None = None) -> AsyncCoordinator:
-    """Make a coordinator of this process alone, as ``tenure.local`` does. There is nothing to await."""
+    """The asyncio version of ``tenure.local``. It returns immediately, so do not await it."""
     return local(node_id=node_id).aio

@@ -1,6 +1,6 @@
-"""The main loop of a script: run jobs, schedules, latches and supervisors until TERM or Ctrl-C.
+"""``tenure.serve``: a main loop that runs jobs, schedules, latches and supervisors until SIGTERM or Ctrl-C.
 
-This is the only place in the library that handles signals, and only while you call it.
+This is the only place where the library installs signal handlers, and it restores the previous ones when it returns.
 """
 
 from __future__ import annotations
@@ -19,63 +19,65 @@ from tenure.core.runtime.forks import this_process
 from tenure.electors.aio_latch import AsyncLeaderLatch
 from tenure.electors.latch import LeaderLatch
 
-# A signal that the system delivers to another thread does not wake the main one.
-_LOOK_S: Final = 0.5
+# The main thread polls at this interval, because a signal delivered to another thread does not wake it.
+_POLL_S: Final = 0.5
 
 
 def serve(*things: object) -> None:
-    """Start ``things``, block until TERM or Ctrl-C, close them, and return.
+    """Start ``things``, block until SIGTERM or Ctrl-C, and then close them in reverse order.
 
-    Running work ends first, and its leases are released. No job or schedule begins another run or item meanwhile. Things are closed in
-    reverse order. Your own signal handlers are back by then, so a second TERM ends the program at once.
+    Shutdown is graceful: jobs and schedules stop starting new runs and items, work in progress finishes, and its leases
+    are released. The previous signal handlers are restored before shutdown begins, so a second SIGTERM terminates the
+    process immediately.
 
     Args:
-        things: jobs, schedules, supervisors, and latches. Give a latch with its name, ``(latch, "name")``, or start it yourself. What you
-            have started already is only closed. So is a coordinator or an elector: put it first, and it closes last.
+        things: jobs, schedules, supervisors and latches. Pass a latch as ``(latch, "name")``, or start it yourself.
+            Objects that are already running are only closed. You can also pass a coordinator or an elector; put it
+            first so that it is closed last.
 
     Raises:
-        UsageError: this is not the main thread, or a thing is of another kind, needs ``tenure.aio.serve``, is closed, or was started
-            before a fork. Nothing was started.
+        UsageError: not called from the main thread, or an object is unsupported, requires ``tenure.aio.serve``, is
+            closed, or was started before a fork. Nothing was started.
     """
-    steps = [_Steps(thing) for thing in things]
-    for each in steps:
+    services = [_Service(thing) for thing in things]
+    for each in services:
         if each.awaited:
-            raise UsageError(f"{type(each.thing).__name__} runs in an event loop", "await tenure.aio.serve(…) instead")
-    # A handler may use this queue at any moment. An Event has a lock, and could deadlock.
+            raise UsageError(f"{type(each.thing).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
+    # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
     with contextlib.ExitStack() as stack, _on_stop_signal(lambda: signals.put(None)):
-        for each in steps:
+        for each in services:
             each.start()
             stack.callback(each.thing.close)
-        for each in steps:
+        for each in services:
             stack.callback(each.stop_new_runs)
         while True:
             with contextlib.suppress(queue.Empty):
-                return signals.get(timeout=_LOOK_S)
+                return signals.get(timeout=_POLL_S)
 
 
 async def serve_async(*things: object) -> None:
-    """Await ``tenure.serve``, for things of asyncio and blocking ones alike. Cancelling it closes them, too."""
-    steps = [_Steps(thing) for thing in things]
+    """The asyncio version of ``tenure.serve``. It accepts blocking objects too, and closes them all if cancelled."""
+    services = [_Service(thing) for thing in things]
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[None] = loop.create_future()
     async with contextlib.AsyncExitStack() as stack:
         with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
-            for each in steps:
+            for each in services:
                 if inspect.isawaitable(starting := each.start()):
                     await starting
                 if each.awaited:
                     stack.push_async_callback(each.thing.close)
                 else:
                     stack.push_async_callback(asyncio.to_thread, each.thing.close)
-            for each in steps:
+            for each in services:
                 stack.callback(each.stop_new_runs)
             while not stop.done():
-                await asyncio.wait({stop}, timeout=_LOOK_S)
+                await asyncio.wait({stop}, timeout=_POLL_S)
 
 
-class _Steps:
-    """How to start and stop one thing. Raises UsageError if it is of no known kind."""
+class _Service:
+    """Starts and stops one of the objects passed to ``serve``. Raises UsageError for an unsupported object."""
 
     def __init__(self, given: object) -> None:
         thing, *name = given if isinstance(given, tuple) and len(given) == 2 else (given,)
@@ -85,15 +87,13 @@ class _Steps:
         close = getattr(thing, "close", None)
         if isinstance(thing, type) or not callable(close) or (self._name and not is_latch):
             raise UsageError(
-                f"serve cannot run {type(given).__name__}", 'give jobs, schedules, supervisors, or (latch, "name")'
+                f"serve cannot run {type(given).__name__}", 'pass jobs, schedules, supervisors, or (latch, "name")'
             )
         if is_latch and not self._name and not getattr(thing, "started", False):
-            raise UsageError(
-                "serve does not know which name this latch leads", 'give (latch, "name"), or start the latch first'
-            )
+            raise UsageError("serve got a latch without a lease name", 'pass (latch, "name"), or start the latch first')
         if getattr(thing, "_started_in", None) not in (None, this_process()):
             raise UsageError(
-                f"this {type(thing).__name__} runs in the parent of this process", "start it after the fork, not before"
+                f"this {type(thing).__name__} was started in the parent process", "start it after the fork, not before"
             )
         if getattr(thing, "closed", False) is True:
             raise UsageError(
@@ -113,13 +113,14 @@ class _Steps:
 
 @contextlib.contextmanager
 def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
-    """Call ``stop`` on TERM and Ctrl-C during a ``with`` block."""
+    """Call ``stop`` when SIGTERM or SIGINT arrives during the ``with`` block."""
     if threading.current_thread() is not threading.main_thread():
         raise UsageError(
-            "only the main thread can wait for signals", "call serve there, or use start and close on this thread"
+            "serve must be called from the main thread, because it handles signals",
+            "on other threads, call start() and close() yourself",
         )
     process = this_process()
-    # None: a server written in C has set the handler, and Python could not restore it.
+    # Skip handlers that were installed from C (reported as None), because Python could not restore them.
     before = {
         number: handler
         for number in (signal.SIGTERM, signal.SIGINT)
@@ -130,7 +131,8 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
         if this_process() is process:
             stop()
         else:
-            # A job has forked this process. ``multiprocessing`` ends its workers with TERM.
+            # This is a child that a job has forked. Use the original handler, because ``multiprocessing`` stops its
+            # workers with SIGTERM.
             signal.signal(number, before[signal.Signals(number)])
             signal.raise_signal(number)
 

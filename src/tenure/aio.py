@@ -1,4 +1,4 @@
-"""The asyncio forms, under their plain names: ``tenure.aio.LeaderElector`` is ``tenure.electors.AsyncLeaderElector``.
+"""The asyncio API, without the ``Async`` prefix: ``tenure.aio.LeaderElector`` is ``AsyncLeaderElector``.
 
 >>> import asyncio, tenure
 >>> async def main() -> None:
@@ -64,7 +64,8 @@ else:
             "_serve": "serve=serve_async",
             "core.coordinator": "Coordinator=AsyncCoordinator",
             "core.lease": "Lease=AsyncLease",
-            "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector LeaderLatch=AsyncLeaderLatch",
+            "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector "
+            "LeaderLatch=AsyncLeaderLatch",
             "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
             "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",

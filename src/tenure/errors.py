@@ -1,4 +1,4 @@
-"""Every error that tenure raises, and the reasons for which a lease is lost."""
+"""The exceptions that tenure raises, and the reasons why a lease can be lost."""
 
 from tenure.core.errors import (
     AuthenticationError,

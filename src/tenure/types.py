@@ -1,4 +1,4 @@
-"""What coordinators return, for your type annotations and ``match`` statements."""
+"""The types that coordinators return, for use in type annotations and ``match`` statements."""
 
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.lease import AsyncLease

@@ -1,4 +1,1 @@
-"""Coordinators, leases and records, on any backend.
-
-Knows: what a lease promises its holder, and how threads and tasks wait. Must not know: Raft, a store, electors.
-"""
+"""Coordinators, leases and records. This package is independent of any particular backend."""

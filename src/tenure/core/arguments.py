@@ -1,4 +1,4 @@
-"""Checks all arguments before anything is sent. Every ``UsageError`` names the field, the value and the unit."""
+"""Argument validation. Invalid arguments raise ``UsageError`` before any request is sent to the backend."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _METADATA_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",",
 
 
 class AcquireSpec(NamedTuple):
-    """The checked arguments of an acquisition. Times are in milliseconds. ``acquire`` has one name."""
+    """The validated arguments of ``acquire`` (one name) or ``acquire_all``. Durations are in milliseconds."""
 
     names: tuple[bytes, ...]
     lease_ms: int
@@ -54,7 +54,7 @@ class AcquireSpec(NamedTuple):
 
 def name(value: object, field: str = "name") -> bytes:
     if not isinstance(value, str):
-        raise UsageError(f"{field} must be a str, not {type(value).__name__}", _NAME_RULE)
+        raise UsageError(f"{field} must be a string, got {type(value).__name__}", _NAME_RULE)
     encoded = value.encode("utf-8", "replace")
     if not is_valid_name(encoded):
         raise UsageError(f"{field} {_short(value)} is not a valid name", _NAME_RULE)
@@ -64,52 +64,52 @@ def name(value: object, field: str = "name") -> bytes:
 def names(values: Iterable[str]) -> tuple[bytes, ...]:
     if isinstance(values, (str, bytes)) or not isinstance(values, Iterable):
         raise UsageError(
-            f"names must be a sequence of names, not {type(values).__name__}", "write acquire_all([name, …])"
+            f"names must be a sequence of strings, got {type(values).__name__}", 'use acquire_all(["a", "b"])'
         )
     checked = tuple(name(value, "name") for value in values)
     if not 1 <= len(checked) <= ACQUIRE_ALL_MAX_NAMES:
-        raise UsageError(f"names has {len(checked)} entries", f"give 1 to {ACQUIRE_ALL_MAX_NAMES} names")
+        raise UsageError(f"names has {len(checked)} entries", f"pass 1 to {ACQUIRE_ALL_MAX_NAMES} names")
     if len(set(checked)) != len(checked):
-        raise UsageError("names has the same name twice", "give each name once")
+        raise UsageError("names contains duplicates", "pass each name only once")
     return checked
 
 
 def prefix(value: object) -> bytes:
     if not isinstance(value, str):
-        raise UsageError(f"prefix must be a str, not {type(value).__name__}", "an empty prefix means every name")
+        raise UsageError(f"prefix must be a string, got {type(value).__name__}", 'pass "" to match every name')
     encoded = value.encode("utf-8", "replace")
     if encoded and not is_valid_name(encoded):
-        raise UsageError(f"prefix {_short(value)} is the beginning of no name", _NAME_RULE)
+        raise UsageError(f"prefix {_short(value)} cannot match any valid name", _NAME_RULE)
     return encoded
 
 
 def _number(value: object, field: str) -> float:
-    """Seconds, from a number or a timedelta. A bool is refused, because True would silently mean one second."""
+    """Convert a number or a timedelta to seconds. Booleans are rejected, since True would silently mean 1 second."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise UsageError(
-            f"{field} must be seconds (a float or a timedelta), not {type(value).__name__}", "for example 2.5"
+            f"{field} must be a number of seconds or a timedelta, got {type(value).__name__}", "for example, pass 2.5"
         )
     try:
         seconds = float(value)
     except OverflowError:
-        raise UsageError(f"{field} is too large to be seconds", "give a number of seconds") from None
+        raise UsageError(f"{field} is too large", "pass a smaller number of seconds") from None
     if not math.isfinite(seconds):
-        raise UsageError(f"{field}={seconds} s is not a finite number of seconds", "give a number of seconds")
+        raise UsageError(f"{field}={seconds} s is not a finite duration", "pass a finite number of seconds")
     return seconds
 
 
 def duration_ms(value: object, field: str, low_ms: int, high_ms: int) -> int:
-    """A duration in milliseconds. Anything above zero is at least one millisecond."""
-    # The usual case is quick. Everything else, NaN included, is checked below.
+    """Validate a duration and convert it to milliseconds. A positive duration is never rounded down to zero."""
+    # Fast path for a plain number that is in range. Everything else, including NaN, is checked below.
     if (type(value) is float or type(value) is int) and low_ms <= value * 1000 <= high_ms:
         return (round(value * 1000) or 1) if value else 0
     seconds = _number(value, field)
-    # Compared in seconds, so that rounding moves no value into the range.
+    # Compare before rounding, so that a value just outside the range is not rounded into it.
     if not low_ms / 1000 <= seconds <= high_ms / 1000:
         raise UsageError(
-            f"{field}={seconds:.10g} s is out of range", f"give {low_ms / 1000:g} to {high_ms / 1000:.10g} seconds"
+            f"{field}={seconds:.10g} s is out of range", f"pass {low_ms / 1000:g} to {high_ms / 1000:.10g} seconds"
         )
     milliseconds = round(seconds * 1000)
     return milliseconds if milliseconds or not seconds else 1
@@ -122,72 +122,71 @@ def lease_ms(value: object, field: str = "lease_time") -> int:
 def timeout_s(value: object, field: str = "timeout", *, least: float = TIMEOUT_MIN_S) -> float:
     seconds = _number(value, field)
     if not least <= seconds <= TIMEOUT_MAX_S:
-        raise UsageError(f"{field}={seconds:g} s is out of range", f"give {least:g} to {TIMEOUT_MAX_S:g} seconds")
+        raise UsageError(f"{field}={seconds:g} s is out of range", f"pass {least:g} to {TIMEOUT_MAX_S:g} seconds")
     return seconds
 
 
 def limit_s(value: object, field: str) -> float:
-    """How long to wait: zero or more seconds."""
+    """Validate a timeout that may be zero, and return it in seconds."""
     return timeout_s(value, field, least=0.0)
 
 
 def max_leaders(value: object) -> int:
-    hint = f"give 1 to {MAX_LEADERS_MAX} leaders"
+    hint = f"pass an integer from 1 to {MAX_LEADERS_MAX}"
     if not isinstance(value, int) or isinstance(value, bool):
-        raise UsageError(f"max_leaders must be an int, not {type(value).__name__}", hint)
+        raise UsageError(f"max_leaders must be an integer, got {type(value).__name__}", hint)
     if not 1 <= value <= MAX_LEADERS_MAX:
-        raise UsageError(f"max_leaders={value} leaders is out of range", hint)
+        raise UsageError(f"max_leaders={value} is out of range", hint)
     return value
 
 
 def _optional_int(value: object, below: int, field: str, meaning: str, hint: str) -> int | None:
-    """A whole number from 0 up to ``below``, or None."""
+    """Validate that the value is None or a non-negative integer less than ``below``."""
     if value is None or (type(value) is int and 0 <= value < below):
         return value
-    raise UsageError(f"{field}={shown(value)} is no {meaning}", hint)
+    raise UsageError(f"{field}={shown(value)} is not a valid {meaning}", hint)
 
 
 def slot(value: object) -> int | None:
     return _optional_int(
-        value, MAX_LEADERS_MAX, "slot", "slot", f"give 0 to {MAX_LEADERS_MAX - 1}, or None for every slot"
+        value, MAX_LEADERS_MAX, "slot", "slot", f"pass 0 to {MAX_LEADERS_MAX - 1}, or None for all slots"
     )
 
 
 def token(value: object, slot: object) -> int | None:
     if value is not None and slot is not None:
-        raise UsageError("a lease is named by its slot and by its token", "give one of them")
-    return _optional_int(value, TOKEN_MAX + 1, "token", "token", "give the token of a lease, or None for any")
+        raise UsageError("slot and token cannot be used together", "pass only one of them")
+    return _optional_int(value, TOKEN_MAX + 1, "token", "token", "pass a lease's fencing token, or None for any lease")
 
 
 def sequence(value: object) -> int | None:
-    return _optional_int(
-        value, 1 << 63, "after", "event's number", "give the sequence of the last event that you saw, or None for now"
-    )
+    hint = "pass the sequence number of the last event you received, or None for new events only"
+    return _optional_int(value, 1 << 63, "after", "sequence number", hint)
 
 
 def expected_version(value: object) -> int | None:
-    hint = "give record.version, or 0 for a record that must not exist"
+    hint = "pass record.version, or 0 if the record must not exist yet"
     return _optional_int(value, TOKEN_MAX + 1, "expected_version", "version", hint)
 
 
 def flag(value: object, field: str) -> bool:
     if not isinstance(value, bool):
-        raise UsageError(f"{field} must be True or False, not {type(value).__name__}", f"write {field}=True")
+        raise UsageError(f"{field} must be a boolean, got {type(value).__name__}", f"pass {field}=True or False")
     return value
 
 
 def node_id(value: object) -> bytes:
-    return _text(value, "node_id", NODE_ID_MAX_BYTES, "leave it out for hostname:pid")
+    return _text(value, "node_id", NODE_ID_MAX_BYTES, "omit it to use hostname:pid")
 
 
 def worker_version(value: object) -> str:
-    """The release of the caller's program, for people."""
+    """Validate the application's version string, which is only used for display."""
     return _text(value, "worker_version", WORKER_VERSION_MAX_BYTES, 'for example "1.4.2"').decode("utf-8")
 
 
 def _text(value: object, field: str, max_bytes: int, hint: str) -> bytes:
     if not isinstance(value, str):
-        raise UsageError(f"{field} must be a str, not {type(value).__name__}", hint)
+        raise UsageError(f"{field} must be a string, got {type(value).__name__}", hint)
     data = value.encode("utf-8", "replace")
     if not 1 <= len(data) <= max_bytes or not value.isprintable():
         raise UsageError(f"{field} {_short(value)} is not valid", f"use 1 to {max_bytes} bytes of printable text")
@@ -196,36 +195,38 @@ def _text(value: object, field: str, max_bytes: int, hint: str) -> bytes:
 
 def record_value(value: object) -> bytes:
     if not isinstance(value, bytes):
-        raise UsageError(f"value must be bytes, not {type(value).__name__}", "encode it, for example as JSON")
+        raise UsageError(f"value must be bytes, got {type(value).__name__}", "encode it first, for example as JSON")
     if len(value) > RECORD_VALUE_MAX_BYTES:
         raise UsageError(
-            f"value has {len(value)} bytes",
-            f"give at most {RECORD_VALUE_MAX_BYTES} bytes, and keep what is larger elsewhere",
+            f"value is too large ({len(value)} bytes)",
+            f"a record holds at most {RECORD_VALUE_MAX_BYTES} bytes, so store larger data elsewhere",
         )
     return value
 
 
 def metadata(value: object) -> bytes:
-    """Compact JSON of a mapping. Empty for None."""
+    """Encode a mapping as compact JSON. None is encoded as empty bytes."""
     if value is None:
         return b""
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
-        raise UsageError("metadata must be a mapping with str keys", "values may be anything that JSON can say")
+        raise UsageError("metadata must be a mapping with string keys", "its values must be JSON-serializable")
     try:
         data = _metadata_json(dict(value))
     except (TypeError, ValueError, RecursionError) as error:
         if type(error).__module__ != "builtins":
-            raise  # Not from ``json``: a signal handler may have raised it.
+            raise  # The error did not come from ``json``, so a signal handler may have raised it.
         raise UsageError(
-            f"metadata cannot be written as JSON: {error}", "use text, finite numbers, lists and mappings"
+            f"metadata is not JSON-serializable: {error}", "use only strings, finite numbers, lists and mappings"
         ) from None
     if len(data) > METADATA_MAX_BYTES:
-        raise UsageError(f"metadata has {len(data)} bytes as JSON", f"keep it within {METADATA_MAX_BYTES} bytes")
+        raise UsageError(
+            f"metadata is too large ({len(data)} bytes as JSON)", f"reduce it to at most {METADATA_MAX_BYTES} bytes"
+        )
     return data
 
 
 def read_metadata(data: bytes) -> dict[str, Any]:
-    """Read what ``metadata`` wrote. Anything that it would refuse reads as empty: any client can store any bytes."""
+    """Decode stored metadata. Invalid data is treated as empty, because other clients can store arbitrary bytes."""
     if not data:
         return {}
     try:
@@ -237,10 +238,10 @@ def read_metadata(data: bytes) -> dict[str, Any]:
 
 
 def _metadata_json(value: object) -> bytes:
-    """Raises TypeError, ValueError or RecursionError for a value that not every reader of JSON can take."""
+    """Encode a value as strict JSON. Raises TypeError, ValueError or RecursionError if that is not possible."""
     data = _METADATA_ENCODER.encode(value).encode("utf-8")
     if data.count(b"[") + data.count(b"{") > METADATA_DEPTH_MAX and _depth(value) > METADATA_DEPTH_MAX:
-        raise ValueError(f"it is nested deeper than {METADATA_DEPTH_MAX}")
+        raise ValueError(f"it is nested more than {METADATA_DEPTH_MAX} levels deep")
     return data
 
 
@@ -262,7 +263,7 @@ def acquire_spec(
     default_node: bytes,
     free_early: object = True,
 ) -> AcquireSpec:
-    """``names`` are checked already. ``default_node`` is the node id if ``node`` is None."""
+    """Validate the arguments of ``acquire``, except for ``names``, which must already be valid."""
     given = (lease_time, wait_time, leaders, min_lease_time, auto_extend)
     numbers = (_checked_numbers if _HASHABLE.issuperset(map(type, given)) else grant_numbers)(*given)
     return AcquireSpec(
@@ -278,7 +279,7 @@ def grant_numbers(
     if minimum > lease:
         raise UsageError(
             f"min_lease_time={minimum / 1000:g} s is longer than lease_time={lease / 1000:g} s",
-            "give at most the lease_time, in seconds",
+            "lower min_lease_time or raise lease_time",
         )
     return (
         lease,
@@ -290,7 +291,8 @@ def grant_numbers(
 
 
 _HASHABLE: Final = frozenset((int, float, bool, timedelta))
-# A program acquires with few different numbers, again and again. ``typed``: True is not 1.
+# Applications tend to pass the same few values over and over, so cache the validation. ``typed`` keeps True and 1
+# apart.
 _checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
 
 
@@ -299,12 +301,12 @@ def watch_spec(prefixed: object, after: object, extended: object) -> tuple[bytes
 
 
 def shown(value: object) -> str:
-    """A bad value, short enough for a message, whatever its type and length."""
+    """Format any invalid value for an error message, truncating it if it is long."""
     try:
         return _short(value) if isinstance(value, str) else repr(value)[:60]
     except ValueError:
-        # Python does not write integers of thousands of digits.
-        return f"an {type(value).__name__} of thousands of digits"
+        # Python refuses to convert very large integers to strings.
+        return f"an {type(value).__name__} with thousands of digits"
 
 
 def _short(value: str) -> str:

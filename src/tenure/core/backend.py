@@ -1,9 +1,8 @@
-"""The wall between the library and the place where its leases are kept.
+"""The internal interface between the library and a backend (a Raft group or a store).
 
-Knows: which calls a backend offers, and how threads and tasks wait for them. Must not know: how a backend carries them out.
-
-A backend only makes ``Call`` objects. Waiting, interrupts, cancellation and closing are written once, here. Arguments arrive checked.
-Names and node ids are bytes, and ``timeout_s`` is how long a call may take to find out what happened.
+A backend only creates ``Call`` objects. Waiting for them, interrupts, cancellation and closing are implemented once, in
+this module. Arguments are validated before they reach the backend. Lease names and node ids are passed as bytes, and
+``timeout_s`` limits how long a call may take to determine its outcome.
 """
 
 from __future__ import annotations
@@ -42,32 +41,34 @@ TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
 LOSSES_KEPT: Final = 16
-# Reasons for which a release is still worth waiting for: it frees the name early.
+# In these cases the backend may still have the lease, so it is worth waiting for the release to be confirmed.
 _WORTH_RELEASING: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 Steps = Generator[Call[Any], Any, T]
-"""A verb of several calls. It runs in its caller's thread or task, yields each call, and gets its value or error."""
+"""A multi-call operation: a generator that runs in the calling thread or task, yields calls and gets their results."""
 
 Page = tuple[Iterable[T], Any]
-"""A part of a listing, and the cursor for the next part. The first cursor is None, and so is the one after the end."""
+"""One page of a listing and the cursor of the next page. None both starts a listing and marks its end."""
 
 Grants = Sequence[LeaseState] | None
-"""Leases that are in ``Backend.held`` already. None: not granted."""
+"""The granted leases, which have already been added to ``Backend.held``, or None if the request was not granted."""
 
 
 class Write(NamedTuple):
-    """One write of a record.
+    """A request to write or delete a record.
 
     Attributes:
-        value: None deletes the record.
-        expected_version: 0 if the record must not exist, or None for any version.
-        message: sent to all subscribers if the write succeeds. It is ASCII without spaces. See ``Backend.subscribe``.
-        purge: for a deletion without a lease. It leaves nothing behind for listings to read, and need not survive a crash. If the
-            key is created again, its versions are not guaranteed to exceed the earlier ones. A purge also erases the evidence
-            of writes whose answer was lost: an update or a conditional purge then raises Indeterminate, and a creation is repeated.
+        value: the new value, or None to delete the record.
+        expected_version: 0 if the record must not exist, or None to accept any version.
+        message: a notification (ASCII without spaces) that is sent to all subscribers if the write succeeds. See
+            ``Backend.subscribe``.
+        purge: for a deletion without a lease, leave no tombstone that listings would have to read. A purge need not
+            survive a crash, and if the key is created again, its versions may be lower than before. It also makes it
+            impossible to tell whether an earlier write with a lost response was applied: an update or a conditional
+            purge then raises Indeterminate, and a creation is repeated.
     """
 
     key: bytes
@@ -79,13 +80,15 @@ class Write(NamedTuple):
 
 
 class Loss(NamedTuple):
-    """An event in which the backend may have lost confirmed writes. Times are seconds since 1970, by the server's clock.
+    """An event, such as a failover, in which the backend may have lost acknowledged writes.
+
+    Times are Unix timestamps from the server's clock.
 
     Attributes:
-        since: writes from before this time have survived. 0 if that is unknown.
+        since: writes before this time are known to have survived. 0 if unknown.
         until: when the event happened.
         first_version: records with a lower version were last written before the event.
-        copy: the data is a logical copy, so the original may still be in use elsewhere.
+        copy: True if the data is a logical copy, so the original database may still be in use elsewhere.
     """
 
     since: float
@@ -95,7 +98,7 @@ class Loss(NamedTuple):
 
 
 class OutboxRow(NamedTuple):
-    """``written`` is when the row was inserted, in seconds since 1970 by the server's clock."""
+    """A submitted run in the outbox table. ``written`` is the server's Unix timestamp of the insert."""
 
     id: int
     job: str
@@ -104,30 +107,30 @@ class OutboxRow(NamedTuple):
 
 
 class Outbox(Protocol):
-    """A table beside the records, into which the user's own transactions insert submitted runs.
+    """The transactional outbox: a table into which the application's own transactions insert submitted runs.
 
-    The methods that take a ``timeout`` block, so call them through ``Backend.ask_outbox``.
+    Methods that take a ``timeout`` are blocking, so call them through ``Backend.call_outbox``.
 
     Attributes:
-        identity_query: SQL that returns ``identity()`` on a connection that sees this very table, and anything else on others.
+        identity_query: SQL that returns the same value as ``identity()`` only on connections that see this table.
     """
 
     identity_query: str
 
     def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
-        """A statement, followed by the values for its question marks. It inserts a row, and sends the message at the commit."""
+        """Return an SQL statement and its ``?`` parameters. It inserts a row and sends ``message`` on commit."""
 
     def identity(self, timeout: float) -> str: ...
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
-        """The rows whose ids are above ``after``, in ascending order."""
+        """Return the rows with ids greater than ``after``, in ascending order."""
 
     def delete(self, ids: Sequence[int], timeout: float) -> None: ...
     def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
-        """By job, the number of rows and when the oldest was written."""
+        """Return the number of rows and the timestamp of the oldest row for each job."""
 
 
 def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
-    """Append a loss. If there are too many, the two oldest become one that covers both."""
+    """Append a data loss event. If the list is full, merge the two oldest entries into one that covers both."""
     if len(losses) < LOSSES_KEPT:
         return (*losses, new)
     since, until, first_version, copy = zip(*losses[:2], strict=True)
@@ -135,42 +138,42 @@ def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
 
 
 class Feed(Protocol[T_co]):
-    """The position of a watch."""
+    """The source of a watch's items. It buffers one page and tracks the current position."""
 
     def next_call(self) -> Call[Any]:
-        """Return a call that waits for more items. Its value goes to ``store``, unless it is None: the call was given up."""
+        """Return a call that waits for the next page. Pass its result to ``store``, unless it is None (abandoned)."""
 
     def store(self, page: Any) -> None: ...
     def take(self) -> T_co | None:
-        """Return the next item that is here already."""
+        """Return the next buffered item, or None if the buffer is empty."""
 
 
 class Election(Protocol):
-    """One caller's way to a name as a candidate."""
+    """One candidate's attempt to acquire a lease through a strategic election."""
 
     def steps(self) -> Steps[Grants]: ...
     def give_up(self) -> None:
-        """As ``Call.give_up``."""
+        """Abandon the election. See ``Call.give_up``."""
 
 
 class Backend(ABC):
-    """One process's way to the leases.
+    """One process's connection to the Raft group or store that keeps the leases and records.
 
     Attributes:
-        loop: carries the calls out.
+        loop: executes the calls.
         held: the leases that this process holds.
-        timeout_s: for verbs that give no timeout of their own.
-        node_id: what people see of this process, where a verb names no other.
-        alive: whether the backend can still answer.
-        skips_rate_limits: a ``JobDriver`` uses it, whose clock stands still while a job runs.
-        carries_messages: ``subscribe`` and ``Write.message`` work, at least within this process.
-        lists_in_order: ``records`` returns the keys in ascending order.
-        limits_records: the records have little room, and ``records_used`` works.
-        outbox: None unless the records are in a database whose transactions can submit runs.
+        timeout_s: the default timeout of calls.
+        node_id: the default display name of this process.
+        alive: returns whether the backend can still complete calls.
+        skips_rate_limits: set for ``JobDriver``, whose clock does not advance while a job runs.
+        carries_messages: whether ``subscribe`` and ``Write.message`` work, at least within this process.
+        lists_in_order: whether ``records`` returns keys in ascending order.
+        limits_records: whether the capacity for records is limited, in which case ``records_used`` is supported.
+        outbox: the transactional outbox, or None if the backend does not have one.
 
     Args:
-        io: the thread that belongs to this backend and ends with it, if there is one.
-        at_close: called on the loop when nothing is sent any more.
+        io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
+        at_close: called on the loop after the last request has been sent.
     """
 
     promises: Promises
@@ -198,11 +201,11 @@ class Backend(ABC):
         self.shutdown = shutdown(loop, held, io, at_close)
         self.alive = self.shutdown.alive
 
-    # What every backend does. ``Coordinator``, ``Lease`` and ``Records`` describe the values and errors.
+    # Required operations. See ``Coordinator``, ``Lease`` and ``Records`` for their results and errors.
 
     @abstractmethod
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
-        """Wait for one name, for up to 30 days: poll with a growing pause if you must. Renew the lease if ``spec`` says so."""
+        """Acquire one lease, waiting up to 30 days (polling with backoff if needed). Renew it if ``spec`` says so."""
 
     @abstractmethod
     def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]: ...
@@ -210,7 +213,7 @@ class Backend(ABC):
     def verify(self, lease: LeaseState) -> Call[None]: ...
     @abstractmethod
     def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
-        """Remove the lease from ``held``, and free its name. It goes on without a caller. ``until``: the lease's last deadline."""
+        """Remove the lease from ``held`` and release it, retrying up to its deadline ``until`` even if no one waits."""
 
     @abstractmethod
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]: ...
@@ -222,142 +225,139 @@ class Backend(ABC):
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]: ...
     @abstractmethod
     def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
-        """The value is the written ``Record``, or for a deletion whether the record existed."""
+        """Write or delete a record. The result is the new ``Record``, or for a deletion whether the record existed."""
 
     @abstractmethod
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]: ...
     @abstractmethod
     def ready(self, timeout_s: float) -> Call[bool]: ...
-    @abstractmethod
-    def history_began_ms(self, number: int) -> int:
-        """See ``Coordinator.history_began``; in milliseconds."""
 
-    # What the job engine needs. The defaults suit a backend that lives in one process.
+    # Operations that the job engine uses. The defaults are suitable for an in-process backend.
 
     def server_wall(self) -> float | None:
-        """The server's wall clock in seconds since 1970, or None if it is not known. It makes no request, and any thread may call it."""
+        """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""
         return None
 
     def known_losses(self) -> tuple[Loss, ...] | None:
-        """The possible losses up to the last answer from the server, oldest first, or None if ``losses`` must find out.
+        """Return the data loss events known as of the server's last response, oldest first.
 
-        It makes no request, and any thread may call it.
+        Returns None if ``losses`` has to query the server for them. This method is thread-safe and does no I/O.
         """
         return ()
 
     def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
-        """Find out the possible losses. The call raises Unavailable while the decision about the last event is still open."""
-        raise self._lacks("losses")
+        """Fetch the data loss events. The call raises Unavailable while the latest event is still being assessed."""
+        raise self._unsupported("losses")
 
     def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
         """Call ``on_message`` with each ``Write.message``, or with an empty string if messages may have been missed.
 
-        This method, ``on_message`` and the returned function, which ends the subscription, all run on the I/O thread.
+        Returns a function that unsubscribes. That function, this method and ``on_message`` all run on the I/O thread.
         """
-        raise self._lacks("subscribe")
+        raise self._unsupported("subscribe")
 
-    def hears_others(self) -> bool:
-        """Whether subscribers currently receive the messages of other processes, too."""
+    def receives_remote_messages(self) -> bool:
+        """Return whether subscribers currently also receive messages from other processes."""
         return False
 
-    def ask_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
-        """Make a call of ``outbox`` with the time that is left. It is repeated if it gets no answer."""
-        raise self._lacks("outbox")
+    def call_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
+        """Run a blocking ``outbox`` method, passing it the remaining timeout. It is retried if there is no response."""
+        raise self._unsupported("outbox")
 
     def records_used(self, timeout_s: float) -> Call[float]:
-        """The share of the room for records that is in use, from 0 to 1."""
-        raise self._lacks("records_used")
+        """Return the fraction of the record capacity that is in use, from 0 to 1."""
+        raise self._unsupported("records_used")
 
-    # Optional parts: see ``Promises``.
+    # Optional features. ``Promises`` says which of them a backend supports.
 
     def acquire_all(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
-        raise self._lacks("acquire_all")
+        raise self._unsupported("acquire_all")
 
     def export(self, lease: LeaseState, lease_ms: int) -> Call[str]:
-        raise self._lacks("export")
+        raise self._unsupported("export")
 
     def resume(self, text: object, timeout_s: float) -> Call[LeaseState]:
-        raise self._lacks("resume")
+        raise self._unsupported("resume")
 
     def newest_event(self, timeout_s: float) -> Call[int]:
-        raise self._lacks("watch")
+        raise self._unsupported("watch")
 
     def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
-        """Wait for events. The value also has the number to go on after."""
-        raise self._lacks("watch")
+        """Wait for lease events. The result also includes the sequence number to resume from."""
+        raise self._unsupported("watch")
 
     def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
-        raise self._lacks("records.watch")
+        raise self._unsupported("records.watch")
 
     def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
-        raise self._lacks("lease_history")
+        raise self._unsupported("lease_history")
 
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
     ) -> Call[bool]:
-        raise self._lacks("strategic election")
+        raise self._unsupported("strategic election")
 
     def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
-        raise self._lacks("strategic election")
+        raise self._unsupported("strategic election")
 
     def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
-        raise self._lacks("strategic election")
+        raise self._unsupported("strategic election")
 
     def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
-        raise self._lacks("strategic election")
+        raise self._unsupported("strategic election")
 
     def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> Election:
-        raise self._lacks("strategic election")
+        raise self._unsupported("strategic election")
 
     def status(self, timeout_s: float) -> Call[ClusterStatus]:
-        raise self._lacks("status")
+        raise self._unsupported("status")
 
     def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
-        raise self._lacks("members")
+        raise self._unsupported("members")
 
     def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
-        raise self._lacks("members")
+        raise self._unsupported("members")
 
     def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
-        raise self._lacks("transfer_leadership")
+        raise self._unsupported("transfer_leadership")
 
-    def _lacks(self, part: str) -> UsageError:
+    def _unsupported(self, part: str) -> UsageError:
         return UsageError(
-            f"{part} does not work on {self.promises.store}", "coordinator.promises says what works there"
+            f"{part} is not supported on {self.promises.store}", "see coordinator.promises for the supported features"
         )
 
-    # Checks.
+    # Precondition checks.
 
     def check_process(self) -> None:
-        """Raises UsageError in a forked child."""
+        """Raise UsageError if this process is a forked child of the one that opened the backend."""
         if self.loop.forked:
             raise UsageError(
                 "this lease or watch belongs to the parent of this forked process",
-                "get another one from the coordinator, after the fork",
+                "create a new one from the coordinator after the fork",
             )
 
     def check_open(self, about: str) -> None:
-        """Raises UsageError in a forked child, or if the backend accepts no new calls."""
+        """Raise UsageError in a forked child, or if the backend is closing."""
         self.check_process()
         if self.loop.closing:
             raise closed_error(about)
 
     def check_blocking(self) -> None:
-        """Raises UsageError in a forked child, or where blocking would never end."""
+        """Raise UsageError in a forked child, or on the I/O thread, where a blocking call would deadlock."""
         self.check_process()
         if self.loop.on_thread:
             raise UsageError(
-                "a blocking call on the coordinator's own I/O thread would never end", "use coordinator.aio there"
+                "a blocking call on the coordinator's own I/O thread would deadlock", "use coordinator.aio instead"
             )
 
     def timeout(self, timeout: object) -> float:
-        """The timeout that a verb was given, or the backend's. Raises UsageError for a bad one."""
+        """Validate a ``timeout`` argument and return it in seconds. None selects the backend's default."""
         return self.timeout_s if timeout is None else arguments.timeout_s(timeout)
 
-    # Waiting for calls.
+    # These methods start calls and wait for their results.
 
     def run(self, call: Call[T]) -> T:
-        """Begin a call and block until its result is there. An interrupted call leaves nothing behind."""
+        """Start a call and block until it completes. If the wait is interrupted, the call is abandoned."""
         self.check_blocking()
         waiter = ThreadWaiter(self.loop.wake_soon)
         try:
@@ -369,7 +369,7 @@ class Backend(ABC):
             raise
 
     async def run_async(self, call: Call[T]) -> T:
-        """``run`` for a task."""
+        """The asyncio version of ``run``."""
         self.check_process()
         waiter = TaskWaiter()
         try:
@@ -381,45 +381,51 @@ class Backend(ABC):
             raise
 
     def begin_release(self, lease: LeaseState, outcome: Outcome, waiter: Waiter | None) -> str | None:
-        """Begin a release. Returns why the lease was over before (empty: it was not), or None if there is nothing to wait for."""
+        """Start releasing a lease.
+
+        Returns None if there is nothing to wait for. Otherwise returns the reason why the lease had already ended, or
+        an empty string if it was still held.
+        """
         outcome, until = Outcome(outcome), lease.deadline()
-        if not lease.free_early and (lease.cut_off or outcome in (Outcome.CANCELLED, Outcome.LOST)):
-            # The work was cut off, and a part of it may go on elsewhere. Stop renewing, and let the lease run out.
-            lease.give_back()
+        if not lease.free_early and (lease.interrupted or outcome in (Outcome.CANCELLED, Outcome.LOST)):
+            # The work was interrupted, and part of it may still be running elsewhere. Stop renewing the lease and let
+            # it expire.
+            lease.mark_released()
             self.held.remove(lease)
             return None
         try:
-            reason = lease.give_back()
+            reason = lease.mark_released()
             if reason is None or self.loop.stopped:
                 return None
             worth_it = reason in _WORTH_RELEASING
             self.loop.start(self.release(lease, until, outcome), waiter if worth_it else None)
             return reason if worth_it else None
         except BaseException:
-            # Ctrl-C may come after the holder has let go and before the call began. A second call does no harm.
-            if lease.given_back:
+            # Ctrl-C may arrive after the lease was marked as released but before the call started. Releasing twice is
+            # harmless.
+            if lease.released_by_holder:
                 self.loop.start(self.release(lease, until, outcome), None)
             raise
 
-    # The end: see ``Shutdown``.
+    # Closing the backend. The sequence is implemented in ``Shutdown``.
 
-    def end_when_forgotten(self) -> None:
-        """End the backend by itself once nobody has it any more, it holds nothing, and nothing is under way."""
+    def close_when_unreferenced(self) -> None:
+        """Shut down automatically once the backend is garbage-collected and has no leases or pending calls."""
         weakref.finalize(self, self.shutdown.end_when_idle).atexit = False
 
     def close(self, limit_s: float) -> None:
-        """Close, and wait for the end. If the caller is interrupted, the backend closes without it."""
+        """Close the backend and wait for it to stop. If interrupted, closing continues in the background."""
         waiter = ThreadWaiter()
         try:
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
-                waiter.patience(self.shutdown.longest_s(limit_s) + CLOSE_GRACE_S)
+                waiter.wait_for(self.shutdown.longest_s(limit_s) + CLOSE_GRACE_S)
         except BaseException:
             self.shutdown.begin_and_end(limit_s)
             raise
         self.shutdown.end()
 
     async def close_async(self, limit_s: float) -> None:
-        """``close`` for a task."""
+        """The asyncio version of ``close``."""
         try:
             waiter = TaskWaiter()
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):

@@ -1,4 +1,4 @@
-"""Candidates for a name, and what a strategy makes of them."""
+"""The data types of strategic elections: candidates, strategies and election results."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ from tenure.core.values import WORKER_VERSION
 
 @dataclass(frozen=True, slots=True)
 class CandidateInfo:
-    """One candidate for a name. Times are seconds of cluster time.
+    """A candidate in a strategic election.
+
+    The candidate supplies the first four fields. The backend maintains the others, so ``register_candidate`` ignores
+    them. Times are in seconds of cluster time, the backend's internal clock.
 
     Attributes:
-        node_id: the candidate's name for people. A name has one candidate of each node id.
-        weight: how much the candidate can do, 0 or more. The strategy decides what it means.
-        rank: the candidate's place. The lowest comes first.
-        metadata: a mapping that can be written as JSON.
+        node_id: identifies the candidate. It is unique among the candidates for a lease name.
+        weight: the candidate's capacity, 0 or more. Its meaning is up to the strategy.
+        rank: the candidate's priority. Lower ranks are preferred.
+        metadata: a JSON-serializable mapping.
         registered_at: when the candidate registered. Renewals do not change it.
-        last_start: when the candidate was last granted the name. None: never since it registered.
-        last_completion: when the candidate last finished work under a lease. None: never since it registered.
-        success_count: leases under which the work was completed.
-        failure_count: leases under which the work failed or the lease was lost.
-
-    The candidate sets the first four. The cluster counts the others, so ``register_candidate`` ignores them.
+        last_start: when the candidate last acquired the lease, or None if it has not since it registered.
+        last_completion: when the candidate last finished work under the lease, or None if it has not yet.
+        success_count: the number of leases under which the work completed.
+        failure_count: the number of leases that were lost or under which the work failed.
     """
 
     node_id: str
@@ -44,24 +45,24 @@ class CandidateInfo:
 
     @property
     def worker_version(self) -> str | None:
-        """The release of the candidate's program, if it says so."""
+        """The version of the candidate's application, or None if it did not report one."""
         version = self.metadata.get(WORKER_VERSION)
         return version if isinstance(version, str) else None
 
 
 @dataclass(frozen=True, slots=True)
 class Candidates:
-    """The candidates for a name at one moment, in the order in which they registered. Strategies choose from this.
+    """A snapshot of the candidates for a lease name, in registration order. This is the input of a strategy.
 
     Attributes:
-        name: the name, as it is stored.
-        revision: of the name's registry, new and larger at every change but a renewal. 0: there is no candidate.
-        cluster_time: the moment, in seconds.
-        last_token: the token of the name's last grant since it has candidates. 0: there was none.
+        name: the lease name, including any tenant prefix.
+        revision: increases with every change to the candidates, except renewals. It is 0 if there are none.
+        cluster_time: when the snapshot was taken, in seconds on the backend's internal clock.
+        last_token: the fencing token of the latest lease granted while the name had candidates, or 0.
         infos: the candidates.
 
-    Two views with the same ``revision`` and the same number of ``infos`` hold the same candidates with the same counters. Under one
-    revision candidates can only expire, and an expired candidate never comes back.
+    Two snapshots with the same ``revision`` and the same length contain the same candidates and counters, because
+    within one revision candidates can only expire, and an expired candidate never returns.
     """
 
     name: str
@@ -79,12 +80,13 @@ class Candidates:
 
 @dataclass(frozen=True, slots=True)
 class ElectionResult:
-    """The elected candidate, and why it was elected.
+    """The outcome of a strategic election, with the reasons for it.
 
     Attributes:
-        winner: its node id; None if no candidate can be elected.
-        scores: by node id, best first. The candidates may claim the name in this order. Higher is better.
-        eliminations: by node id, why a candidate cannot be elected.
+        winner: the node id of the elected candidate, or None if no candidate is eligible.
+        scores: each eligible candidate's score by node id, highest first. Candidates may acquire the lease in this
+            order.
+        eliminations: the reason why each remaining candidate is ineligible, by node id.
     """
 
     winner: str | None
@@ -92,25 +94,31 @@ class ElectionResult:
     eliminations: Mapping[str, str] = field(default_factory=dict)
 
     def place_of(self, node_id: str) -> int | None:
-        """Return 0 for the winner, 1 for the next candidate, and so on; None if the candidate cannot be elected."""
+        """Return 0 for the winner, 1 for the runner-up, and so on, or None for an ineligible candidate."""
         return next((place for place, scored in enumerate(self.scores) if scored == node_id), None)
 
 
 class Strategy(Protocol):
-    """Any object with this method. It must elect the same candidate for the same view."""
+    """An election strategy. ``elect`` must be deterministic: the same candidates must produce the same result."""
 
     def elect(self, candidates: Candidates, /) -> ElectionResult: ...
 
 
 def checked_strategy(strategy: object) -> None:
-    """Raises UsageError if ``strategy`` cannot elect."""
+    """Raise UsageError unless ``strategy`` is an instance with an ``elect`` method."""
     if isinstance(strategy, type) or not callable(getattr(strategy, "elect", None)):
         shown = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
-        raise UsageError(f"strategy is {shown}", "give a strategy such as tenure.strategic.FifoStrategy()")
+        raise UsageError(
+            f"strategy must be an object with an elect method, got {shown}",
+            "pass a strategy such as tenure.strategic.FifoStrategy()",
+        )
 
 
 def place_in(strategy: Strategy, view: Candidates, node_id: str) -> int | None:
-    """Return a candidate's place, or None if it is not elected. Raises UsageError for a bad result, and whatever the strategy raises."""
+    """Run the strategy and return the candidate's position in the ranking, or None if it is ineligible.
+
+    Raises UsageError if the strategy returns an invalid result. The strategy's own exceptions propagate.
+    """
     result = strategy.elect(view)
     place_of = getattr(result, "place_of", None)
     if not callable(place_of):
@@ -122,32 +130,32 @@ def place_in(strategy: Strategy, view: Candidates, node_id: str) -> int | None:
     if place is None or (type(place) is int and 0 <= place < len(view)):
         return place
     raise UsageError(
-        f"{type(strategy).__name__} says place {place!r} of {len(view)} candidates",
-        "give 0 for the winner, 1 for who comes next …, None for who is not elected",
+        f"{type(strategy).__name__} returned the invalid place {place!r} for {len(view)} candidates",
+        "place_of must return 0 for the winner, 1 for the runner-up and so on, or None for an ineligible candidate",
     )
 
 
 def checked(candidate: object) -> CandidateInfo:
-    """Check what a candidate says of itself. Raises UsageError."""
+    """Validate the fields that a candidate supplies. Raises UsageError if one is invalid."""
     if not isinstance(candidate, CandidateInfo):
-        raise UsageError(f"info is {type(candidate).__name__}", "give a CandidateInfo")
+        raise UsageError(f"info must be a CandidateInfo, got {type(candidate).__name__}", "pass CandidateInfo(node_id)")
     weight, rank = candidate.weight, candidate.rank
     if isinstance(weight, bool) or not isinstance(weight, (int, float)):
-        raise UsageError(f"weight must be a number, not {type(weight).__name__}", "give 0 or more")
+        raise UsageError(f"weight must be a number, got {type(weight).__name__}", "pass 0 or more")
     if not 0 <= weight <= sys.float_info.max:
-        raise UsageError(f"weight={arguments.shown(weight)} is out of range", "give a finite number, 0 or more")
+        raise UsageError(f"weight={arguments.shown(weight)} is out of range", "pass a finite number of at least 0")
     if isinstance(rank, bool) or not isinstance(rank, int) or abs(rank) > TOKEN_MAX:
-        raise UsageError(f"rank={arguments.shown(rank)} is no rank", "give an int of at most 53 bits")
+        raise UsageError(f"rank={arguments.shown(rank)} is not a valid rank", "pass an integer of at most 53 bits")
     arguments.metadata(candidate.metadata)
     arguments.node_id(candidate.node_id)
     return candidate
 
 
 class Candidacy:
-    """Keeps a candidate registered, until ``close`` or until the application forgets it. Returned by ``keep_candidate``.
+    """Keeps a candidate registered until it is closed or garbage-collected. Returned by ``keep_candidate``.
 
     Attributes:
-        name: the name that the candidate may lead, as stored.
+        name: the lease name, including any tenant prefix.
         node_id: the candidate's node id.
     """
 
@@ -162,7 +170,7 @@ class Candidacy:
         return not self._finalizer.alive
 
     def close(self) -> None:
-        """End the candidacy soon, without waiting. Idempotent."""
+        """Unregister the candidate in the background. Calling this again has no effect."""
         self._finalizer()
 
     def __enter__(self) -> Candidacy:

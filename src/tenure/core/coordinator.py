@@ -1,4 +1,4 @@
-"""The verbs: what an application asks of its backend, for threads and for tasks."""
+"""``Coordinator`` and ``AsyncCoordinator``, the application's entry points to a backend."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tenure.core import arguments
+from tenure.core.api_base import ApiBase, Backends, async_listing, async_method
 from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
-from tenure.core.candidate_verbs import AsyncCandidateVerbs, CandidateVerbs
+from tenure.core.candidate_api import AsyncCandidateApi, CandidateApi
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.members import AsyncGroupMembers, GroupMembers
 from tenure.core.promises import Promises
 from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
-from tenure.core.verbs import Backends, VerbsBase, awaited, iterated
 from tenure.core.watch import AsyncWatch, LeaseFeed, Watch
 
 if TYPE_CHECKING:
@@ -24,14 +24,16 @@ Self = TypeVar("Self", bound="Coordinator")
 W = TypeVar("W", Watch, AsyncWatch)
 
 
-class Coordinator(CandidateVerbs):
-    """Acquires leases and shows who holds them. Share one per process: it is safe between threads, event loops and tasks.
+class Coordinator(CandidateApi):
+    """Acquires leases and reports who holds them.
 
-    ``connect``, ``join`` and ``local`` make one. Use it in a ``with`` block, or call ``close``. If your program forgets to close a
-    coordinator of ``connect`` or ``local``, it ends by itself once it holds nothing. A coordinator of ``join`` does not: it is a node.
+    Create a coordinator with ``connect``, ``join`` or ``local``, and share it within the process: it is safe to use
+    from multiple threads, event loops and tasks. Use it as a context manager, or call ``close``. A coordinator from
+    ``connect`` or ``local`` also shuts down once it has been garbage-collected and holds no leases. One from ``join``
+    keeps running, because it is a Raft node.
 
-    In a forked child it becomes a client of its own, with a new connection and none of the parent's leases. A coordinator of ``local``
-    raises ``UsageError`` there.
+    In a forked child, the coordinator opens a new connection and does not inherit the parent's leases. A coordinator
+    from ``local`` cannot be used after a fork, and raises ``UsageError``.
     """
 
     def __init__(
@@ -41,37 +43,38 @@ class Coordinator(CandidateVerbs):
 
     @property
     def closed(self) -> bool:
-        """Whether ``close`` has begun. A closed coordinator accepts no new calls."""
+        """Whether ``close`` has been called. A closed coordinator rejects new calls."""
         return self._backends.closed
 
     @property
     def promises(self) -> Promises:
-        """What holds on this coordinator's backend, and what it can do."""
+        """The guarantees and features of this coordinator's backend."""
         return self._backend.promises
 
     def monotonic(self) -> float:
-        """Seconds on the clock by which this coordinator counts its leases. From any thread, also after ``close``."""
+        """Return the clock used for lease deadlines, in seconds. Thread-safe, and still works after ``close``."""
         return self._backends.clock()
 
     @property
     def aio(self) -> AsyncCoordinator:
-        """The same coordinator with verbs that you await, for any event loop."""
+        """The asyncio interface of this coordinator. It can be used from any event loop."""
         return AsyncCoordinator(self)
 
     @property
     def blocking(self) -> Coordinator:
-        """This coordinator. Every coordinator has ``aio`` and ``blocking``, so code can take either kind."""
+        """This coordinator itself. Both kinds have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
     @property
     def records(self) -> Records:
-        """Small replicated values that check who writes them."""
+        """A key-value store for small values, whose writes can be protected by a lease."""
         return Records(self._backends)
 
     @property
     def jobs(self) -> Jobs:
-        """The jobs and schedules of all processes: see what ran when, pause one, resolve a doubt."""
-        # The one import that goes upward. It is made on first use, so a program without jobs does not load them.
+        """The job administration API: inspect runs, pause jobs and resolve in-doubt steps, across all processes."""
+        # This is the only place where ``core`` imports a higher layer. The import is lazy so that applications without
+        # jobs do not load that package.
         from tenure.jobs.admin import Jobs
 
         return Jobs(self)
@@ -90,57 +93,64 @@ class Coordinator(CandidateVerbs):
         free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> Lease | None:
-        """Get a lease on ``name``, or None if it is not granted within ``wait_time``.
+        """Acquire a lease on ``name``. Returns None if it is not granted within ``wait_time``.
 
-        Callers are served in the order in which they came, without polling. Every call competes with all others, also within one process.
+        Leases are not reentrant: every call competes with all others, even within one process. On a backend with
+        ``promises.fair_queue``, waiting clients are served in order of arrival, without polling.
 
         Args:
-            name: 1 to 255 characters of ``A-Z a-z 0-9 _ - : . /``, beginning with a letter or digit.
-            lease_time: seconds, 0.1 to 7 days, counted from the grant.
-            wait_time: seconds, 0 to 30 days. 0 makes exactly one attempt.
-            max_leaders: 1 to 1024 holders at once, one per slot. If callers give different numbers, the smallest counts.
-            min_lease_time: seconds, 0 to ``lease_time``. After an early release the name stays occupied until this long after the grant.
+            name: the key of the lease: 1 to 255 characters of ``A-Z a-z 0-9 _ - : . /``, beginning with a letter or
+                digit.
+            lease_time: how long the lease lasts once granted, in seconds (0.1 to 7 days).
+            wait_time: how long to wait for the lease, in seconds (0 to 30 days). With 0, only one attempt is made.
+            max_leaders: how many holders may share the name (1 to 1024), each in its own slot. If clients pass
+                different values, the smallest applies.
+            min_lease_time: seconds, 0 to ``lease_time``. Even if you release the lease earlier, it cannot be acquired
+                again until this long after it was granted.
             auto_extend: renew the lease in the background until it is released or lost.
-            metadata: a mapping that can be written as JSON, at most 4096 bytes. ``leases`` shows it.
-            node_id: the name that people see for the holder. None: the coordinator's.
-            free_early: with False, the lease runs out if this process dies, or if you release it as ``CANCELLED`` or ``LOST``.
-            timeout: seconds to find out what happened, in addition to ``wait_time``. None: the coordinator's.
+            metadata: a JSON-serializable mapping of at most 4096 bytes, which ``leases`` reports.
+            node_id: the holder's display name. Defaults to the coordinator's node id.
+            free_early: if False, the lease is left to expire, instead of being freed immediately, when this process
+                dies or releases it as ``CANCELLED`` or ``LOST``.
+            timeout: seconds to wait for the backend's response, on top of ``wait_time``. Defaults to the coordinator's
+                timeout.
 
         Raises:
-            UsageError: a bad argument, or a closed coordinator. Nothing was sent.
-            Unavailable: no answer in time. The lease was certainly not granted.
-            Indeterminate: no answer in time. The lease may have been granted; the client undoes that in the background.
-            ProtocolError: the other side does not speak this protocol.
+            UsageError: an argument is invalid, or the coordinator is closed. Nothing was sent.
+            Unavailable: the request timed out, and the lease was definitely not granted.
+            Indeterminate: the request timed out. If the lease was granted, the client releases it in the background.
+            ProtocolError: the server uses an incompatible protocol.
         """
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
-            free_early,
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
         request = backend.acquire(spec, timeout_s)
         try:
             leases = backend.run(request)
-            # Made inside the ``try``: Ctrl-C may come until the very return.
+            # Create the handle inside the ``try``, so that a Ctrl-C just before the return does not leak the lease.
             return None if leases is None else Lease(backend, leases[0])
         except BaseException:
             backend.loop.post(request.give_up)
             raise
 
     def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> Lease:
-        """Go on with a lease that another process, or an earlier run of this one, has exported.
+        """Take over a lease that another process exported with ``Lease.export``.
 
-        The lease has the same token, slot, lease time, ``auto_extend`` and ``free_early``. Each text works once.
+        The lease keeps its fencing token, slot, lease time, ``auto_extend`` and ``free_early``. An exported lease can
+        only be resumed once.
 
         Args:
-            text: what ``Lease.export`` returned.
-            timeout: seconds. None: the coordinator's.
+            text: the string that ``Lease.export`` returned.
+            timeout: seconds. Defaults to the coordinator's timeout.
 
         Raises:
-            LeaseLostError: the ``reason`` is ``LossReason.EXPORTED`` if another process has resumed the lease. Otherwise the lease is over,
-                and you can acquire the name again.
-            UsageError: the text cannot be read, or a closed coordinator. Nothing was sent.
-            Unavailable: it did not happen, and the text still works.
-            Indeterminate: no answer in time. If the lease was resumed, the client frees its name.
+            LeaseLostError: another process has already resumed the lease (``reason`` is ``LossReason.EXPORTED``), or
+                the lease has ended and you need to acquire a new one.
+            UsageError: ``text`` is malformed, or the coordinator is closed. Nothing was sent.
+            Unavailable: the lease was not resumed. You can retry with the same string.
+            Indeterminate: the request timed out. If the lease was resumed, the client releases it.
         """
         backend, timeout_s = self._open("resume", timeout)
         request = backend.resume(text, timeout_s)
@@ -164,14 +174,15 @@ class Coordinator(CandidateVerbs):
         free_early: bool = True,
         timeout: arguments.Seconds | None = None,
     ) -> LeaseSet | None:
-        """Get leases on all of ``names`` in one step, or on none. 1 to 64 different names; its other arguments as in ``acquire``.
+        """Atomically acquire leases on all of ``names``, or return None without acquiring any.
 
-        The order of ``names`` cannot cause a deadlock. While the call waits for one name, later callers for the others may have to wait.
+        Pass 1 to 64 distinct names, in any order; the order cannot cause a deadlock. While this call waits for one of
+        the names, later requests for the others may have to wait too. The other arguments are as in ``acquire``.
         """
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
-            free_early,
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
         request = backend.acquire_all(spec, timeout_s)
         try:
@@ -182,54 +193,60 @@ class Coordinator(CandidateVerbs):
             raise
 
     def state(self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None) -> LeaderState:
-        """Who leads ``name``: a snapshot for people. Never decide by it whether to run.
+        """Return a snapshot of who holds ``name``.
+
+        Use it for monitoring only, and never to decide whether to run, because it may already be out of date.
 
         Args:
-            name: as in ``acquire``.
-            consistent: see every change that was acknowledged before this call. This may cost a round through the raft log.
-            timeout: seconds. None: the coordinator's.
+            name: the lease name.
+            consistent: reflect every change that was acknowledged before this call. On a Raft group this may cost a
+                round of replication.
+            timeout: seconds. Defaults to the coordinator's timeout.
 
         Raises:
-            UsageError, Unavailable, ProtocolError. Nothing was changed.
+            UsageError: an argument is invalid, or the coordinator is closed.
+            Unavailable: the backend did not respond in time.
+            ProtocolError: the server uses an incompatible protocol.
         """
-        return self._follow(_leader_of(self, name, consistent, timeout))
+        return self._run_steps(_leader_state(self, name, consistent, timeout))
 
     def group_state(
         self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None
     ) -> LeaderGroupState:
-        """All leaders of ``name``, by slot. Arguments and errors as in ``state``."""
+        """Return all holders of ``name``, ordered by slot. The arguments and errors are as in ``state``."""
         backend, timeout_s = self._open("state", timeout)
         return self._run(backend.state(arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s))
 
     def leases(self, prefix: str = "", *, timeout: arguments.Seconds | None = None) -> Iterator[LeaseInfo]:
-        """Iterate over all live leases whose names begin with ``prefix``, sorted by name and slot.
+        """Iterate over the active leases whose names begin with ``prefix``, sorted by name and slot.
 
-        The leases come in pages of up to 1,000. Each page is a snapshot of its own: you may or may not see changes that happen meanwhile.
-        If nobody has listed for a minute, the raft leader sorts all its leases first. That takes a few seconds for a million.
-        ``timeout`` is for each page. Errors as in ``state``; a bad argument raises at once, not at the first step.
+        Leases are fetched in pages of up to 1,000, and ``timeout`` applies to each page. Each page is a separate
+        snapshot, so changes made during the iteration may or may not appear. On a Raft group, the first listing after a
+        minute without one has to sort all leases, which takes a few seconds for a million.
+
+        Raises the same errors as ``state``. Invalid arguments raise immediately, not on the first iteration.
         """
         checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("leases", timeout)
         return self._list(lambda cursor: backend.leases(checked, cursor, timeout_s))
 
     def lease_history(self, name: str, *, timeout: arguments.Seconds | None = None) -> list[LeasePeriod]:
-        """Who held ``name``, the newest first, as far back as the raft leader knows. ``timeout`` is for each page. Raises as ``state``."""
+        """Return the recent holders of ``name``, newest first, as far back as the backend has kept events.
+
+        ``timeout`` applies to each page of events. Raises the same errors as ``state``.
+        """
         backend, timeout_s = self._open("lease_history", timeout)
-        return self._follow(backend.lease_history(arguments.name(name), timeout_s))
+        return self._run_steps(backend.lease_history(arguments.name(name), timeout_s))
 
     def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
-        """Whether leases can be granted now, as far as the nearest server knows. For readiness probes. Errors as in ``state``."""
+        """Return whether the backend can currently grant leases, according to the server this client is connected to.
+
+        This is meant for readiness probes. Raises the same errors as ``state``.
+        """
         backend, timeout_s = self._open("ready", timeout)
         return self._run(backend.ready(timeout_s))
 
-    def history_began(self, number: int) -> float:
-        """Since when the backend remembered everything as it gave out this token or version, in seconds since 1970.
-
-        That is when it was set up, or restored from a backup. If two numbers give different results, writes between them may be lost.
-        """
-        return self._backend.history_began_ms(number) / 1000
-
     def status(self, *, timeout: arguments.Seconds | None = None) -> ClusterStatus:
-        """The raft group as the nearest node sees it, even without a raft leader. Errors as in ``state``."""
+        """Return the connected node's view of the Raft group, even if it has no leader. Errors are as in ``state``."""
         backend, timeout_s = self._open("status", timeout)
         return self._run(backend.status(timeout_s))
 
@@ -241,21 +258,26 @@ class Coordinator(CandidateVerbs):
         extended: bool = False,
         timeout: arguments.Seconds | None = None,
     ) -> Watch:
-        """Watch what happens to leases whose names begin with ``prefix``. Iterate over the returned watch, and close it.
+        """Watch for events on leases whose names begin with ``prefix``.
 
-        You miss no event after this call returns, and none between two steps. If you take events too slowly, or come back late, the nodes
-        may have forgotten some of them. Then you get a ``WatchGap`` in their place.
+        Iterate over the returned watch, and close it when you are done. It delivers every event that occurs after this
+        call returns. The backend only keeps recent events, so if you consume them too slowly or resume too late, you
+        receive a ``WatchGap`` in place of the ones you missed.
 
         Args:
-            prefix: an empty one matches every name.
-            after: the number of the last event that this process or another one has seen. None: only events from now on.
-            extended: also report leases that were extended by hand. Renewals by ``auto_extend`` are no events.
-            timeout: seconds to find out where the watch begins. None: the coordinator's. The steps have no timeout.
+            prefix: the default, an empty string, matches every name.
+            after: resume after the event with this sequence number, which may come from another process. By default
+                only new events are delivered.
+            extended: also report calls of ``Lease.extend``. Renewals by ``auto_extend`` are never reported.
+            timeout: seconds to wait for the watch's starting position. Defaults to the coordinator's timeout. It does
+                not apply to the iteration.
 
         Raises:
-            UsageError, Unavailable, ProtocolError. Nothing was changed.
+            UsageError: an argument is invalid, or the coordinator is closed.
+            Unavailable: the backend did not respond in time.
+            ProtocolError: the server uses an incompatible protocol.
         """
-        return self._follow(_watching(self, Watch, prefix, after, extended, timeout))
+        return self._run_steps(_open_watch(self, Watch, prefix, after, extended, timeout))
 
     def revoke(
         self,
@@ -266,24 +288,26 @@ class Coordinator(CandidateVerbs):
         force: bool = False,
         timeout: arguments.Seconds | None = None,
     ) -> int:
-        """End a lease as an operator. Needs the admin role.
+        """Revoke another process's lease. Requires the admin role.
 
-        The holder learns of it and can no longer extend the lease. The name is free when the holder releases it, or at its deadline.
+        The holder is notified and can no longer extend the lease. The name becomes available when the holder releases
+        the lease or it expires.
 
         Args:
-            name: as in ``acquire``.
-            slot: the slot to revoke. None: all slots.
-            token: instead of ``slot``, revoke only the lease with this token. That is checked in the same step, so no successor is hit.
-            force: free the name at once. The holder may still be running, so two holders may work at the same time.
-            timeout: seconds. None: the coordinator's.
+            name: the lease name.
+            slot: the slot to revoke. By default all slots are revoked.
+            token: revoke only the lease with this fencing token, instead of a ``slot``. The check is atomic, so a later
+                holder is never affected.
+            force: free the name immediately. The holder may still be running, so two holders may overlap.
+            timeout: seconds. Defaults to the coordinator's timeout.
 
         Returns:
-            How many leases this call ended.
+            The number of leases that were revoked.
 
         Raises:
-            UsageError: a bad argument, or not the admin role.
+            UsageError: an argument is invalid, or the client does not have the admin role.
             Unavailable: nothing was revoked.
-            Indeterminate: no answer in time; the lease may have been revoked.
+            Indeterminate: the request timed out, and the lease may have been revoked.
         """
         backend, timeout_s = self._open("revoke", timeout)
         which = arguments.slot(slot), arguments.token(token, slot)
@@ -291,37 +315,37 @@ class Coordinator(CandidateVerbs):
 
     @property
     def members(self) -> GroupMembers:
-        """The members of the raft group: ``list``, ``add``, ``remove``."""
+        """Lists, adds and removes members of the Raft group."""
         return GroupMembers(self._backends)
 
     def transfer_leadership(self, to: str | None = None, *, timeout: arguments.Seconds | None = None) -> None:
-        """Let another member lead the raft group. Needs the admin role. Leases are not affected.
+        """Make another member the Raft leader. Requires the admin role, and does not affect leases.
 
         Args:
-            to: the node id of the new raft leader. None: the member with the longest log.
-            timeout: seconds. None: the coordinator's.
+            to: the node id of the new Raft leader. Defaults to the member with the longest log.
+            timeout: seconds. Defaults to the coordinator's timeout.
 
         Raises:
-            UsageError: not a member, or not the admin role.
+            UsageError: ``to`` is not a member, or the client does not have the admin role.
             Unavailable: the other member did not take over.
-            Indeterminate: no answer in time; it may have taken over.
+            Indeterminate: the request timed out, and the other member may have taken over.
         """
         backend, timeout_s = self._open("transfer_leadership", timeout)
         return self._run(backend.transfer_leadership(to, timeout_s))
 
     def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
-        """Close the coordinator. Idempotent. It never releases a lease while work runs under it.
+        """Close the coordinator, without releasing leases whose work is still running. Closing twice is harmless.
 
-        Holders learn that the coordinator closes: ``lost`` of their leases is set. They keep their leases while their work ends, for at
-        most ``limit`` seconds (0 to 1 day). Leases that are not released by then run out by themselves. Calls that wait for a grant get
-        ``Unavailable``. If several threads close the coordinator, the first limit to pass counts for all. If this call is interrupted or
-        cancelled, the coordinator closes without it.
+        The ``lost`` event of every held lease is set, and the holders get up to ``limit`` seconds (0 to 1 day) to
+        finish and release their leases. Any leases that remain are left to expire. Calls that are waiting for a lease
+        raise ``Unavailable``. If several threads call this method, the earliest deadline applies. If the call is
+        interrupted or cancelled, closing continues in the background.
 
-        If this process is a Raft node that the others need for their quorum, it then keeps the node running while they finish their
-        work, for at most the ``drain_timeout`` of ``join``. ``limit=0`` skips that wait.
+        If this process is a Raft node that the others need for their quorum, it then keeps the node running while they
+        finish their work, for at most the ``drain_timeout`` of ``join``. ``limit=0`` skips that wait.
 
         Raises:
-            UsageError: a bad ``limit``, or called on the coordinator's I/O thread.
+            UsageError: ``limit`` is invalid, or the method was called on the coordinator's I/O thread.
         """
         limit_s = arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
@@ -343,10 +367,11 @@ class Coordinator(CandidateVerbs):
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
 
 
-class AsyncCoordinator(AsyncCandidateVerbs):
-    """A coordinator whose verbs you await. ``tenure.aio`` opens one, and ``aio`` of every ``Coordinator`` is one.
+class AsyncCoordinator(AsyncCandidateApi):
+    """The asyncio version of ``Coordinator``, available from ``tenure.aio`` or as ``coordinator.aio``.
 
-    You may use it from several event loops. A cancelled verb leaves nothing behind: what it was granted, or will be, is given back.
+    It can be used from several event loops. Cancellation is safe: if a cancelled call is granted a lease, the lease is
+    released automatically.
 
     >>> import asyncio, tenure
     >>> async def main() -> str:
@@ -363,12 +388,12 @@ class AsyncCoordinator(AsyncCandidateVerbs):
 
     @property
     def blocking(self) -> Coordinator:
-        """The same coordinator with blocking verbs, for threads."""
+        """The blocking interface of this coordinator, for use from threads."""
         return self._blocking
 
     @property
     def aio(self) -> AsyncCoordinator:
-        """This coordinator. Every coordinator has ``aio`` and ``blocking``, so code can take either kind."""
+        """This coordinator itself. Both kinds have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
     @property
@@ -415,8 +440,8 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         """See ``Coordinator.acquire``."""
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
-            free_early,
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
         request = backend.acquire(spec, timeout_s)
         try:
@@ -453,8 +478,8 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         """See ``Coordinator.acquire_all``."""
         backend, timeout_s = self._open("acquire", timeout)
         spec = arguments.acquire_spec(
-            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend, metadata, node_id, backend.node_id,
-            free_early,
+            arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
         request = backend.acquire_all(spec, timeout_s)
         try:
@@ -464,14 +489,14 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             backend.loop.post(request.give_up)
             raise
 
-    state = awaited(Coordinator.state)
-    group_state = awaited(Coordinator.group_state)
-    status = awaited(Coordinator.status)
-    revoke = awaited(Coordinator.revoke)
-    transfer_leadership = awaited(Coordinator.transfer_leadership)
-    lease_history = awaited(Coordinator.lease_history)
-    ready = awaited(Coordinator.ready)
-    leases = iterated(Coordinator.leases)
+    state = async_method(Coordinator.state)
+    group_state = async_method(Coordinator.group_state)
+    status = async_method(Coordinator.status)
+    revoke = async_method(Coordinator.revoke)
+    transfer_leadership = async_method(Coordinator.transfer_leadership)
+    lease_history = async_method(Coordinator.lease_history)
+    ready = async_method(Coordinator.ready)
+    leases = async_listing(Coordinator.leases)
 
     async def watch(
         self,
@@ -482,7 +507,7 @@ class AsyncCoordinator(AsyncCandidateVerbs):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncWatch:
         """See ``Coordinator.watch``: ``async for event in await coordinator.aio.watch()``."""
-        return await self._follow(_watching(self, AsyncWatch, prefix, after, extended, timeout))
+        return await self._run_steps(_open_watch(self, AsyncWatch, prefix, after, extended, timeout))
 
     @property
     def members(self) -> AsyncGroupMembers:
@@ -507,8 +532,8 @@ class AsyncCoordinator(AsyncCandidateVerbs):
             await self.close()
 
 
-def _leader_of(verbs: VerbsBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:
-    backend, timeout_s = verbs._open("state", timeout)
+def _leader_state(api: ApiBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:
+    backend, timeout_s = api._open("state", timeout)
     group: LeaderGroupState = yield backend.state(
         arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s
     )
@@ -516,10 +541,10 @@ def _leader_of(verbs: VerbsBase, name: str, consistent: object, timeout: object)
     return LeaderState(name, name, "held" if leader else "free", leader, group.waiters, group.waiting)
 
 
-def _watching(
-    verbs: VerbsBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object
+def _open_watch(
+    api: ApiBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object
 ) -> Steps[W]:
     checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
-    backend, timeout_s = verbs._open("watch", timeout)
+    backend, timeout_s = api._open("watch", timeout)
     position: int = (yield backend.newest_event(timeout_s)) if seen is None else seen
     return kind(backend, LeaseFeed(backend, checked, position, wanted))

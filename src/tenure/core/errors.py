@@ -1,4 +1,4 @@
-"""The errors that callers see."""
+"""The exceptions that tenure raises, and helpers that build the common ones."""
 
 from __future__ import annotations
 
@@ -9,20 +9,24 @@ Applied = Literal["no", "unknown"]
 
 
 class LossReason(str, Enum):
-    """Why a lease ended. Each member equals its text: ``LossReason.REVOKED == "revoked"``.
+    """The reason why a lease ended.
+
+    Members compare equal to their string values: ``LossReason.REVOKED == "revoked"``.
 
     Attributes:
-        EXPIRED: its time passed, and nothing was renewing it.
-        UNREACHABLE: its time passed, because no renewal reached the raft leader.
-        PAUSED: its time passed while this process stood still: a suspended machine, a debugger, or code that blocked Python.
-        SESSION_ENDED: the raft group had ended its session before a renewal arrived.
-        NOT_HELD: the raft group does not know it any more.
-        REVOKED: an operator revoked it.
-        CLOSING: this process closes the coordinator.
-        CLUSTER_CHANGED: the nodes serve another cluster now, for example after a restore.
-        PROCESS_FORKED: it belongs to the parent of this process.
-        RELEASED: you released it. Only ``LeaseLostError`` of a released lease has this reason.
-        EXPORTED: it was exported, and another process may have resumed it. Only ``LeaseLostError`` has this reason.
+        EXPIRED: the lease expired because it was not renewed.
+        UNREACHABLE: the lease expired because renewals could not reach the backend.
+        PAUSED: the lease expired while this process was paused, for example by a suspended machine, a debugger, or code
+            that held the GIL.
+        SESSION_ENDED: the session that renews the lease expired on the backend before the next renewal arrived.
+        NOT_HELD: the backend no longer has this lease.
+        REVOKED: an operator revoked the lease.
+        CLOSING: this process is closing the coordinator.
+        CLUSTER_CHANGED: the Raft nodes now belong to a different cluster, for example after a restore.
+        PROCESS_FORKED: this process is a forked child, and the lease belongs to its parent.
+        RELEASED: you released the lease. This reason only appears on ``LeaseLostError``.
+        EXPORTED: you exported the lease, and another process may have resumed it. This reason only appears on
+            ``LeaseLostError``.
     """
 
     EXPIRED = "expired"
@@ -42,25 +46,26 @@ class LossReason(str, Enum):
 
 
 def with_hint(detail: str, hint: str) -> str:
-    """Join both into one message. A driver's message may already end with a punctuation mark."""
+    """Join an error's detail and hint, adding a period unless the detail already ends with punctuation."""
     if not hint:
         return detail
     return f"{detail} {hint}" if detail.endswith((".", "?", "!")) else f"{detail}. {hint}"
 
 
 class CoordinationError(Exception):
-    """Base of every error of this library.
+    """Base class of all exceptions that tenure raises.
 
     Attributes:
-        detail: what happened, and to which name.
-        hint: what to do next.
-        applied: ``"no"`` if the operation certainly had no effect, ``"unknown"`` if it may have had one.
-        retryable: whether the same call may succeed later, unchanged.
+        detail: a description of what went wrong.
+        hint: advice on how to fix it.
+        applied: ``"no"`` if the operation definitely had no effect, or ``"unknown"`` if it may have taken effect.
+        retryable: whether retrying the same call later may succeed.
     """
 
     applied: Applied = "no"
     retryable: bool = False
-    # True if the raft group or the store replied: then it is no outage, whatever the type.
+    # True if the error is a response from the backend. In that case the backend is reachable, whatever the error's
+    # type.
     answered: bool = False
 
     def __init__(
@@ -79,14 +84,14 @@ class CoordinationError(Exception):
 
 
 class UsageError(CoordinationError, ValueError):
-    """The call itself is wrong: a bad name, duration, address or combination. Nothing was sent."""
+    """The API was used incorrectly, for example with an invalid name, duration or address. Nothing was changed."""
 
 
 class LeaseLostError(CoordinationError):
-    """The lease is over, and another process may hold the name.
+    """The lease has ended, and another process may have acquired it since.
 
     Attributes:
-        reason: why it is over; None if nobody knows.
+        reason: why the lease ended, or None if that is unknown.
     """
 
     def __init__(self, detail: str, hint: str = "", *, reason: LossReason | None = None) -> None:
@@ -95,77 +100,77 @@ class LeaseLostError(CoordinationError):
 
 
 class NotLeaderError(CoordinationError):
-    """The caller does not hold the name."""
+    """The calling code requires a lease that it does not hold."""
 
 
 class FencedError(CoordinationError):
-    """A write with a token that is not the name's live one was refused."""
+    """A write was rejected because it did not carry the fencing token of the current lease holder."""
 
-    # The record is bound to another name than the writer's.
+    # True if the record is bound to a different lease name than the one that the writer holds.
     _foreign = False
 
 
 class VersionConflictError(CoordinationError):
-    """A write expected another version of the record and was refused. Read the record, and decide again."""
+    """A write was rejected because the record did not have the expected version. Read it again before you retry."""
 
 
 class Unavailable(CoordinationError):
-    """The operation certainly had no effect: no raft leader with a majority was reached in time."""
+    """The backend was unreachable or could not serve the request in time. The operation definitely had no effect."""
 
     retryable = True
 
 
 class Indeterminate(CoordinationError):
-    """The operation may have had an effect: the reply was lost, and repeated requests did not clarify it in time."""
+    """The operation may or may not have taken effect, because no response arrived before the timeout."""
 
     applied: Applied = "unknown"
     retryable = True
 
 
 class ProtocolError(CoordinationError):
-    """The other side does not speak this protocol, or speaks another version of it."""
+    """The server or peer does not speak tenure's protocol, or uses an incompatible version of it."""
 
 
 class AuthenticationError(CoordinationError):
-    """The other side does not know the shared secret, or is not who it claims to be."""
+    """Authentication failed: the credentials were rejected, or the peer's identity could not be verified."""
 
 
 def closed_error(about: str) -> UsageError:
-    """Return the error for a call to a closed coordinator. ``about``: the verb."""
-    return UsageError(f"{about}: this coordinator is closed", "open another one")
+    """Return the error for calling the method named ``about`` on a closed coordinator."""
+    return UsageError(f"{about}: this coordinator is closed", "open a new coordinator")
 
 
 def closing_error(about: str, *, applied_unknown: bool = False) -> CoordinationError:
-    """Return the error for a call that was under way when its coordinator closed."""
+    """Return the error for a call that was in flight when its coordinator was closed."""
     if applied_unknown:
         return Indeterminate(
-            f"{about}: the coordinator was closed before an answer came",
-            "the lease, if any, runs out by itself",
+            f"{about}: the coordinator was closed before a response arrived",
+            "if a lease was granted, it will expire on its own",
             retryable=False,
         )
-    return Unavailable(f"{about}: the coordinator is being closed", "it did not happen", retryable=False)
+    return Unavailable(f"{about}: the coordinator is being closed", "the operation was not applied", retryable=False)
 
 
 _LOST = {
-    LossReason.EXPIRED: "its time passed, and nothing was renewing it",
-    LossReason.UNREACHABLE: "its time passed, and no renewal reached the raft leader or the store",
-    LossReason.PAUSED: "its time passed while this process stood still",
-    LossReason.SESSION_ENDED: "its session ended before a renewal arrived",
-    LossReason.NOT_HELD: "the raft group or the store does not know it any more",
+    LossReason.EXPIRED: "it expired because it was not renewed",
+    LossReason.UNREACHABLE: "it expired because renewals could not reach the backend",
+    LossReason.PAUSED: "it expired while this process was paused",
+    LossReason.SESSION_ENDED: "its session expired before a renewal arrived",
+    LossReason.NOT_HELD: "the backend no longer has this lease",
     LossReason.REVOKED: "an operator revoked it",
     LossReason.CLOSING: "the coordinator is being closed",
-    LossReason.CLUSTER_CHANGED: "the nodes serve another cluster now",
-    LossReason.PROCESS_FORKED: "this process was forked from its holder",
+    LossReason.CLUSTER_CHANGED: "the Raft nodes now belong to a different cluster",
+    LossReason.PROCESS_FORKED: "it belongs to the parent of this forked process",
     LossReason.RELEASED: "it was released",
-    LossReason.EXPORTED: "it was handed over, and another may have resumed it",
+    LossReason.EXPORTED: "it was exported, and another process may have resumed it",
 }
 
 
-def lost_error(name: str, token: int, reason: LossReason, known: str) -> LeaseLostError:
-    """Return the error for a lease that is over. ``known``: see ``LostEvent.detail``."""
+def lost_error(name: str, token: int, reason: LossReason, diagnostics: str) -> LeaseLostError:
+    """Return the error for using a lease that has ended. ``diagnostics`` comes from ``LostEvent.detail``."""
     return LeaseLostError(
-        f"the lease on {name!r} (token {token}) is over: {_LOST[reason]}{known and f' ({known})'}",
-        "stop the work that it protects; another may hold the name",
+        f"the lease on {name!r} (token {token}) has ended: {_LOST[reason]}{diagnostics and f' ({diagnostics})'}",
+        "stop the work that it protects, because another process may hold the lease now",
         reason=reason,
     )
 
@@ -173,32 +178,34 @@ def lost_error(name: str, token: int, reason: LossReason, known: str) -> LeaseLo
 def fenced_error(
     about: str, bound: str, name: str, token: int, expected: int | None = None
 ) -> FencedError | VersionConflictError:
-    """The error for a write that a fence refused.
+    """Return the error for a record write that failed the fencing token check.
 
     Args:
-        about: the verb and the key.
-        bound: the name that the record is bound to, or empty.
-        name, token: of the writer's lease, or empty and 0.
-        expected: the version that the writer expected. With 0 it only wanted to be first, and another writer was.
+        about: the operation and the record's key, used as the prefix of the message.
+        bound: the lease name that the record is bound to, or an empty string.
+        name, token: the writer's lease. They are empty and 0 for a write without a lease.
+        expected: the version that the writer expected. If it is 0, the writer lost a race to create the record, which
+            is reported as a version conflict.
     """
     if bound and bound != name:
         if expected == 0:
             return VersionConflictError(
-                f"{about}: it was expected not to exist, and a holder of {bound!r} has written it", "read it"
+                f"{about}: expected the record not to exist, but a holder of {bound!r} has already created it",
+                "read the existing record",
             )
-        writer = f"the write was made under {name!r}" if name else "the write was made under no lease"
+        writer = f"the write used a lease on {name!r}" if name else "the write was made without a lease"
         error = FencedError(
-            f"{about}: the record is bound to {bound!r}, and {writer}", f"write it under a lease on {bound!r}"
+            f"{about}: the record is bound to the lease name {bound!r}, but {writer}", f"pass a lease on {bound!r}"
         )
         error._foreign = True
         return error
     return FencedError(
-        f"{about}: token {token} is not a live one of {name!r}",
-        "stop this work: its lease is over, and another may hold the name",
+        f"{about}: fencing token {token} is no longer valid for {name!r}",
+        "stop this work, because its lease has ended and another process may hold it now",
     )
 
 
 def version_error(about: str, expected: int, found: int) -> VersionConflictError:
-    wanted = f"version {expected} was expected" if expected else "it was expected not to exist"
-    is_now = f"it has version {found}" if found else "it does not exist"
-    return VersionConflictError(f"{about}: {wanted}, and {is_now}", "read it, and decide again")
+    wanted = f"expected version {expected}" if expected else "expected the record not to exist"
+    actual = f"it has version {found}" if found else "the record does not exist"
+    return VersionConflictError(f"{about}: {wanted}, but {actual}", "read the record again before you retry")

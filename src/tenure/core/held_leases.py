@@ -1,6 +1,6 @@
-"""The leases that this process holds: their timers, and what ends them.
+"""Tracks the leases that this process holds, and runs the timers that detect their expiry.
 
-A caller may look at its lease from any thread. Everything else runs on the I/O thread.
+Leases may be inspected from any thread. Unless noted otherwise, the methods here run on the I/O thread.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ logger = logging.getLogger(__name__)
 Key = tuple[bytes, int]
 
 REVOKED_KEPT: Final = 256
-# A lease that lives longer gets its timer a moment later, if it still lives then.
+# The timer of a lease with more time left than this is set lazily, since most leases are released before they need one.
 LATE_TIMER_MIN_S: Final = 1.5
 
 
 class HeldLeases(LoopListener):
-    """All leases of one backend.
+    """The leases that this process holds on one backend.
 
     Attributes:
-        guard: held while the state of a lease changes, never longer.
-        leases: by name and token. Two names may have the same token.
+        guard: a lock that is held briefly while the state of a lease changes.
+        leases: the leases by name and token. Tokens alone are not unique across names.
     """
 
     def __init__(self, loop: CallLoop) -> None:
@@ -37,19 +37,21 @@ class HeldLeases(LoopListener):
         self.clock = loop.clock
         self.guard = threading.RLock()
         self.leases: dict[Key, LeaseState] = {}
-        # Those without a timer yet.
+        # Leases whose timer has not been set yet.
         self._new: dict[Key, LeaseState] = {}
-        # The latest revocations. A grant may still be in the hands of its caller's thread.
+        # Recent revocations. One can arrive before the acquiring thread has added its lease.
         self._revoked: deque[Key] = deque(maxlen=REVOKED_KEPT)
 
     def expired(self, lease: LeaseState) -> None:
-        """A caller saw that the lease is over. From any thread: the caller knows at once, everybody else soon."""
-        if lease.end(self._why_expired(lease), self._known(lease)) and not self._loop.post(self._after_loss, lease):
-            # Without an I/O thread there are no timers left, but other threads may wait for the loss.
+        """Mark a lease as expired. Thread-safe: the state changes immediately, and callbacks run on the I/O thread."""
+        if lease.end(self._why_expired(lease), self._loss_detail(lease)) and not self._loop.post(
+            self._after_loss, lease
+        ):
+            # The I/O thread has stopped, but other threads may still be waiting on ``lease.lost``.
             self._notify(lease)
 
     def add(self, lease: LeaseState, session: LeaseSession | None, previous: str = "") -> None:
-        """Keep a lease that is about to be handed to its caller. From any thread. ``previous`` is for the log."""
+        """Start tracking a newly granted lease. Thread-safe. ``previous`` is appended to the log message."""
         loop = self._loop
         self.leases[lease.key] = lease
         if logger.isEnabledFor(logging.INFO):
@@ -64,7 +66,7 @@ class HeldLeases(LoopListener):
         else:
             # Most leases are released before they need a timer.
             self._new[lease.key] = lease
-            loop.ensure_beat()
+            loop.schedule_catch_up()
         if loop.closing:
             loop.post(self.announce_close)
 
@@ -80,7 +82,7 @@ class HeldLeases(LoopListener):
             return
         self._arm(lease)
         if lease.key not in self.leases:
-            # Its holder has released it meanwhile, and saw no timer.
+            # Another thread released the lease before the timer was set, so it could not cancel the timer.
             self._disarm(lease)
 
     def _disarm(self, lease: LeaseState) -> None:
@@ -89,7 +91,7 @@ class HeldLeases(LoopListener):
             lease.timer = None
 
     def remove(self, lease: LeaseState) -> None:
-        """Forget a lease: no timer and no renewal for it any more. From any thread."""
+        """Stop tracking and renewing a lease. Thread-safe."""
         if self.leases.get(lease.key) is lease:
             self.leases.pop(lease.key, None)
             self._new.pop(lease.key, None)
@@ -100,34 +102,34 @@ class HeldLeases(LoopListener):
         self._notify(lease)
 
     def lose(self, lease: LeaseState, reason: LossReason) -> None:
-        """End a lease against its holder's will."""
+        """Mark a lease as lost, notify its holder and stop tracking it."""
         if not lease.reason:
-            lease.end(reason, self._known(lease))
+            lease.end(reason, self._loss_detail(lease))
         self._after_loss(lease)
 
     def _why_expired(self, lease: LeaseState) -> LossReason:
         if not lease.auto_extend and not lease.runs_until:
             return LossReason.EXPIRED
-        if self._loop.stood_still_s():
+        if self._loop.paused_s():
             return LossReason.PAUSED
         return LossReason.UNREACHABLE if self._loop.error() else LossReason.EXPIRED
 
-    def _known(self, lease: LeaseState) -> str:
-        """What this process knows now about the renewals of a lease."""
+    def _loss_detail(self, lease: LeaseState) -> str:
+        """Describe the last renewal and any connection problem, for ``LostEvent.detail``."""
         session = lease.session
         renewed_at = lease.renewed_at if session is None else max(lease.renewed_at, session.renewed_at)
         facts = [
             f"last renewed {self.clock() - renewed_at:.1f} s ago"
             + ("" if lease.auto_extend else ", without auto_extend")
         ]
-        if stood_still_s := self._loop.stood_still_s():
-            facts.append(f"this process stood still for {stood_still_s:.1f} s")
+        if paused_s := self._loop.paused_s():
+            facts.append(f"this process was paused for {paused_s:.1f} s")
         elif error := self._loop.error():
             facts.append(error)
         return "; ".join(facts)
 
     def _after_loss(self, lease: LeaseState) -> None:
-        if self.leases.get(lease.key) is lease and lease.told:
+        if self.leases.get(lease.key) is lease and lease.was_lost:
             logger.warning(
                 "lease.lost name=%s slot=%d token=%d lease_time=%g reason=%s: %s",
                 lease.shown,
@@ -140,15 +142,15 @@ class HeldLeases(LoopListener):
         self.remove(lease)
 
     def _notify(self, lease: LeaseState) -> None:
-        # An ended lease takes no new callbacks.
+        # No lock is needed for this check, because callbacks cannot be added once the lease has ended.
         if lease.callbacks is not None:
             for callback in lease.take_callbacks():
                 _call(callback)
 
-    # Leases without a session have a timer of their own.
+    # Timers for leases that are not renewed by a session.
 
     def _arm(self, lease: LeaseState) -> None:
-        """Set the timer for the warning near the lease's end, or for the end."""
+        """Set the lease's timer for its next renewal, its expiry warning or its expiry, whichever comes first."""
         now, deadline = self.clock(), lease.own_deadline
         warn_at = max(deadline, lease.runs_until) - lease.lease_ms / 1000 * (1 - WARN_AT)
         if not lease.auto_extend and not lease.warned:
@@ -156,28 +158,28 @@ class HeldLeases(LoopListener):
                 lease.warned = True
                 lease.warnings += 1
                 logger.warning(
-                    "lease.nearly_over name=%s token=%d remaining_s=%.3f hint=it is not auto-extended",
+                    "lease.nearly_over name=%s token=%d remaining_s=%.3f hint=extend it, or pass auto_extend=True",
                     lease.shown, lease.token, deadline - now,
                 )  # fmt: skip
             else:
                 deadline = min(deadline, warn_at)
         if lease.renew is not None:
             deadline = min(deadline, now + lease.renew_every_s)
-        lease.timer = self._loop.call_later(max(0.0, deadline - now), self._look, lease)
+        lease.timer = self._loop.call_later(max(0.0, deadline - now), self._on_timer, lease)
 
-    def _look(self, lease: LeaseState) -> None:
+    def _on_timer(self, lease: LeaseState) -> None:
         lease.timer = None
-        if lease.spent():
+        if lease.can_forget():
             self._after_loss(lease)
         else:
             if lease.renew is not None:
                 lease.renew()
             self._arm(lease)
 
-    # Called by the backend.
+    # The backend calls these methods when it detects a revocation or a pause.
 
     def revoked(self, name: bytes, token: int) -> None:
-        # First, since a caller's thread may ``add`` the lease right after the look.
+        # Record the revocation first, because another thread may ``add`` the lease right after the lookup below.
         self._revoked.append((name, token))
         lease = self.leases.get((name, token))
         if lease is not None:
@@ -187,19 +189,19 @@ class HeldLeases(LoopListener):
         for lease in list(self.leases.values()):
             if lease.timer is not None:
                 lease.timer.cancel()
-                self._look(lease)
+                self._on_timer(lease)
 
-    # The end of the backend.
+    # Shutdown.
 
     def announce_close(self) -> None:
-        """Set ``lost`` for every holder. The leases stay renewed while their work ends."""
+        """Set the ``lost`` event of every lease. Renewals continue while the holders finish their work."""
         for lease in list(self.leases.values()):
-            if lease.end(LossReason.CLOSING, self._known(lease)):
+            if lease.end(LossReason.CLOSING, self._loss_detail(lease)):
                 logger.warning("lease.closing name=%s token=%d", lease.shown, lease.token)
                 self._notify(lease)
 
     def remove_ended(self) -> None:
-        """Forget the leases whose time is over."""
+        """Stop tracking the leases that have expired."""
         now = self.clock()
         for lease in list(self.leases.values()):
             if now >= lease.deadline():
@@ -214,5 +216,5 @@ def _call(callback: Callable[[], object]) -> None:
     try:
         callback()
     except BaseException:
-        # Also SystemExit: it would end the I/O thread, and every other lease with it.
+        # Catch SystemExit too, because it would stop the I/O thread and with it the renewal of all other leases.
         logger.exception("lease.callback_raised callback=%r", callback)

@@ -1,7 +1,7 @@
-"""Prometheus metrics about the holders of selected names. Raft nodes and the dashboard export the same ones.
+"""Prometheus metrics about the holders of selected leases, exported by both Raft nodes and the dashboard.
 
-They are gauges that are computed from the backend's state. So they need no instrumentation in the workers, and they do
-not depend on how many processes export them or on when those processes started.
+The metrics are gauges computed from the backend's state, so workers need no instrumentation, and the values do not
+depend on how many processes export them or when those processes started.
 """
 
 from __future__ import annotations
@@ -10,21 +10,24 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-# A store keeps the events of about this many leases for each name, and deletes them after this much idle time.
+# A store keeps the events of about RECENT_MAX leases per name, and deletes them after RECENT_S idle seconds.
 RECENT_MAX: Final = 8
 RECENT_S: Final = 600.0
 
 NAME_GAUGES: Final[Mapping[str, str]] = {
-    "leading": "Number of processes that hold the name.",
-    "holder_since_timestamp_seconds": "When this holder acquired the name.",
-    "previous_holder_until_timestamp_seconds": "When the last lease of the name ended, who held it, and why it ended.",
-    "recent_lease_ends": f"Leases of the name that ended in the last ten minutes, by reason. At most {RECENT_MAX}.",
+    "leading": "Number of processes that hold the lease.",
+    "holder_since_timestamp_seconds": "Unix time at which this holder acquired the lease.",
+    "previous_holder_until_timestamp_seconds": "Unix time at which the previous lease ended, by holder and reason.",
+    "recent_lease_ends": f"Number of leases that ended in the last ten minutes, by reason. Capped at {RECENT_MAX}.",
 }
 _ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 class Holder(NamedTuple):
-    """``wall_s`` is when the lease began, or when it ended if there is a ``reason``. It is None if that is unknown."""
+    """A current or former lease holder.
+
+    ``wall_s`` is the Unix time at which the lease began or, if ``reason`` is set, ended. It is None if unknown.
+    """
 
     node_id: str
     slot: int
@@ -34,7 +37,7 @@ class Holder(NamedTuple):
 
 
 def holder_lines(holders: Mapping[str, Sequence[Holder]], now: float) -> Iterator[str]:
-    """Format the current and former holders of each name. Former holders are in the order in which their leases ended."""
+    """Format the metrics for each lease name. Former holders must be ordered by when their leases ended."""
     leading, since, previous, ends = samples = [dict[str, Any]() for _ in NAME_GAUGES]
     for name, known in holders.items():
         current = [each for each in known if not each.reason]

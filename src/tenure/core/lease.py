@@ -1,4 +1,4 @@
-"""What a caller holds: leases, for threads and for tasks. All handles of one grant share one state."""
+"""``Lease`` and ``AsyncLease``, the handles through which applications use a lease."""
 
 from __future__ import annotations
 
@@ -27,41 +27,45 @@ B = TypeVar("B", bound="Block")
 A = TypeVar("A", bound="AsyncBlock")
 
 
-def note_end(error: BaseException | None, *leases: LeaseBase) -> None:
-    """Mark the leases if their work was interrupted or cancelled. Its clean-up may have raised another error in place of that."""
+def mark_if_interrupted(error: BaseException | None, *leases: LeaseBase) -> None:
+    """Flag the leases if their work was interrupted or cancelled.
+
+    The whole exception chain is searched, because cleanup code may have raised another exception in the meantime.
+    """
     seen: set[int] = set()
     while isinstance(error, Exception) and id(error) not in seen:
         seen.add(id(error))
         error = error.__cause__ or error.__context__
     if error is not None and not isinstance(error, Exception):
         for lease in leases:
-            lease._state.cut_off = True
+            lease._state.interrupted = True
 
 
 def outcome_of(error: BaseException | None) -> Outcome:
-    """How a ``with`` block ended."""
+    """Return the outcome of a ``with`` block that exited with ``error``."""
     if error is None:
         return Outcome.COMPLETED
     return Outcome.FAILED if isinstance(error, Exception) else Outcome.CANCELLED
 
 
 def _dropped(state: LeaseState, _: object) -> None:
-    """Nobody has the handle any more. Its work may still run, so the lease is not released."""
+    """Warn that a lease handle was garbage-collected. The lease is kept, because its work may still be running."""
     if not state.reason and state.process is this_process():
         logger.warning(
-            "lease.handle_dropped name=%s token=%d hint=nobody can release it, and it is renewed until the coordinator closes",
+            "lease.handle_dropped name=%s token=%d "
+            "hint=the lease was garbage-collected without a release, and is renewed until the coordinator closes",
             state.shown, state.token,
         )  # fmt: skip
 
 
 class LeaseBase:
-    """What both kinds of leases share: everything that does not wait. Any thread may use it."""
+    """The non-blocking, thread-safe methods that ``Lease`` and ``AsyncLease`` share."""
 
     __slots__ = {
         "__weakref__": None,
         "_backend": None,
         "_state": None,
-        "lost": "Set when the lease ends before you release it. Threads and tasks can wait for it; it has a ``reason`` and a ``detail``.",
+        "lost": "An event that is set if the lease ends before you release it. It has a ``reason`` and a ``detail``.",
     }
 
     def __init__(self, backend: Backend, state: LeaseState) -> None:
@@ -69,17 +73,18 @@ class LeaseBase:
         self._state = state
         self.lost = LostEvent(state)
         if state.auto_extend and state.handle is None:
-            # No ``__del__``: it would run for every lease, and Python ignores a Ctrl-C that arrives in it.
+            # Use a weak reference rather than ``__del__``, which would run for every lease and swallow a
+            # KeyboardInterrupt raised during it.
             state.handle = weakref.ref(self, functools.partial(_dropped, state))
 
     @property
     def name(self) -> str:
-        """The name, as it is stored."""
+        """The lease name, including any tenant prefix."""
         return self._state.shown
 
     @property
     def token(self) -> int:
-        """The fencing token, new and larger at every grant."""
+        """The fencing token, which increases every time the lease is granted."""
         return self._state.token
 
     @property
@@ -88,7 +93,7 @@ class LeaseBase:
 
     @property
     def node_id(self) -> str:
-        """The holder's name for people."""
+        """The holder's display name."""
         return self._state.node_id.decode("utf-8", "replace")
 
     @property
@@ -97,32 +102,35 @@ class LeaseBase:
         return self._state.lease_ms / 1000
 
     def remaining(self) -> float:
-        """Seconds for which the lease certainly lasts, by this process's own clock. 0.0 when it is over or released.
+        """Return how many more seconds the lease is guaranteed to last, or 0.0 if it has ended.
 
-        The value is cautious: it counts from when the request was sent, less 1 % for clocks that run at different rates, less 10 ms.
-        Every renewal of an auto-extended lease raises it again.
+        The estimate uses this process's clock and is conservative: it counts from when the request was sent, and
+        subtracts 1% for clock drift plus a 10 ms margin. With ``auto_extend``, every renewal increases it again.
         """
         return self._state.remaining()
 
     @property
     def confidence(self) -> Confidence:
-        """``"held"``, ``"lost"`` (over, or released), or ``"uncertain"``: the lease is auto-extended and its renewal is overdue, but its
-        deadline has not passed. Every look reads the clock again.
+        """The current status of the lease: ``"held"``, ``"uncertain"`` or ``"lost"``.
+
+        ``"uncertain"`` means that an automatic renewal is overdue, but the lease has not expired yet. A released lease
+        is ``"lost"``. The value is computed from the clock on every access.
         """
         return self._state.confidence()
 
     @property
     def warnings(self) -> int:
-        """How often the client warned that 80 % of the lease time had passed. Then the lease is not auto-extended, and too short for its
-        work.
+        """How many times the client warned that 80% of the lease time had passed.
+
+        Such a warning suggests that ``lease_time`` is too short for the work. It is never issued with ``auto_extend``.
         """
         return self._state.warnings
 
     def check(self) -> None:
-        """Continue only while the lease is not over.
+        """Check that the lease is still held, using the local clock and without contacting the backend.
 
         Raises:
-            LeaseLostError: the lease is lost, or was released.
+            LeaseLostError: the lease was lost or released.
         """
         state = self._state
         if state.over() and state.reason:
@@ -135,8 +143,9 @@ class LeaseBase:
         return self
 
     def _fencing(self) -> LeaseBase | None:
-        """The grant whose token the backend checks for this lease. It differs only for the lease of a job's run, and is None once
-        that has ended.
+        """Return the lease whose token the backend checks for writes made under this handle.
+
+        Only ``run.lease`` overrides this. It returns a different lease, or None once the run's attempt has ended.
         """
         return self
 
@@ -150,10 +159,10 @@ class LeaseBase:
     def _extension(self, lease_time: object) -> Call[ExtendOutcome]:
         return self._backend.extend(self._state, self._lease_ms(lease_time))
 
-    def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
-        """Begin to give the name back, without waiting. For callers that cannot wait, such as a coroutine that is being closed.
+    def _release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
+        """Release the lease in the background, for code that cannot wait, such as a coroutine that is being closed.
 
-        From any thread, also the coordinator's I/O thread. Idempotent, and final like ``release``.
+        This may be called from any thread, including the coordinator's I/O thread. Like ``release``, it is idempotent.
 
         Raises:
             UsageError: called in a forked child.
@@ -163,26 +172,29 @@ class LeaseBase:
 
 
 def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome) -> None:
-    """Release leases while an exception propagates. In a forked child it does nothing, because they belong to the parent."""
+    """Release leases in the background. Does nothing in a forked child, where they belong to the parent."""
     with contextlib.suppress(UsageError):
         for lease in leases:
-            lease.release_soon(outcome)
+            lease._release_soon(outcome)
 
 
 def _exit_soon(leases: Sequence[LeaseBase], error: BaseException | None) -> None:
-    note_end(error, *leases)
+    mark_if_interrupted(error, *leases)
     release_all_soon(leases, outcome_of(error))
 
 
-def _unreleased(lease: LeaseBase, failure: CoordinationError, error: BaseException | None) -> None:
-    """The release at the end of a block has failed. Only misuse is raised, and never in place of the block's own error."""
+def _release_failed(lease: LeaseBase, failure: CoordinationError, error: BaseException | None) -> None:
+    """Log a failed release at the end of a ``with`` block. A UsageError is raised unless the block itself raised."""
     if error is None and isinstance(failure, UsageError):
         raise failure
     logger.warning("lease.release_unconfirmed name=%s token=%d error=%s", lease.name, lease.token, failure)
 
 
 class Block(ABC):
-    """``with`` for one lease or several. A signal handler can raise after any call, so each method is a single ``try``."""
+    """The context manager protocol for a lease or a set of leases.
+
+    Each method is wrapped in a single ``try``, because a signal handler can raise an exception at any point.
+    """
 
     __slots__ = ()
 
@@ -207,17 +219,17 @@ class Block(ABC):
             if on_io_thread():
                 _exit_soon(self._leases, error)
             else:
-                note_end(error, *self._leases)
+                mark_if_interrupted(error, *self._leases)
                 self.release(outcome_of(error))
         except CoordinationError as failure:
-            _unreleased(self._leases[0], failure, error)
+            _release_failed(self._leases[0], failure, error)
         except BaseException:
             _exit_soon(self._leases, error)
             raise
 
 
 class AsyncBlock(ABC):
-    """``Block`` for tasks."""
+    """The asyncio version of ``Block``."""
 
     __slots__ = ()
 
@@ -243,84 +255,87 @@ class AsyncBlock(ABC):
                 # A coroutine that is being closed must not await.
                 _exit_soon(self._leases, error)
             else:
-                note_end(error, *self._leases)
+                mark_if_interrupted(error, *self._leases)
                 await self.release(outcome_of(error))
         except CoordinationError as failure:
-            _unreleased(self._leases[0], failure, error)
+            _release_failed(self._leases[0], failure, error)
         except BaseException:
             _exit_soon(self._leases, error)
             raise
 
 
 class Lease(LeaseBase, Block):
-    """One grant, for blocking callers. Use it once: a released or lost lease never comes back, so acquire again.
+    """A lease held by this process. Once it is released or lost it cannot be reused, so acquire a new one.
 
-    Keep the lease while your work runs. If you drop an auto-extended lease without a release, the client keeps renewing it and logs a
-    warning, because the work may still be running.
+    Keep a reference to the lease while your work runs. If a lease with ``auto_extend`` is garbage-collected without
+    being released, the client logs a warning and keeps renewing it, because the work may still be running.
 
-    ``with lease:`` raises ``LeaseLostError`` on entry if the lease is over. It releases the lease on every way out, and never hides an
-    error of its body. On an I/O thread it only begins the release.
+    ``with lease:`` raises ``LeaseLostError`` on entry if the lease has already ended. It always releases the lease on
+    exit, and never masks an exception from the block. On an I/O thread it does not wait for the release.
     """
 
     __slots__ = ()
 
     def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
-        """Make the lease last ``lease_time`` from now, if that is longer than it would last anyway. The token stays the same.
+        """Extend the lease so that it lasts at least ``lease_time`` from now. The fencing token does not change.
 
         Args:
-            lease_time: seconds, 0.1 to 7 days. None: the time for which the lease was acquired.
+            lease_time: seconds, 0.1 to 7 days. Defaults to the lease time that was passed to ``acquire``.
 
         Returns:
-            ``Extended(remaining)``. ``NotHeld``: the lease is over, and nothing changed. ``Unknown``: no answer came within the
-                coordinator's timeout. Then the old deadline holds, and may have been extended.
+            ``Extended(remaining)`` on success, ``NotHeld`` if the lease has already ended, or ``Unknown`` if the
+            request timed out. After ``Unknown``, rely only on the old deadline.
 
         Raises:
-            UsageError: a bad ``lease_time``, or called on the coordinator's I/O thread or in a forked child.
+            UsageError: ``lease_time`` is invalid, or the method was called on the coordinator's I/O thread or in a
+                forked child.
         """
         return self._backend.run(self._extension(lease_time))
 
     def verify(self) -> None:
-        """``check``, and ask the raft group, whose answer holds for a moment between this call and its return.
+        """Like ``check``, but also confirm with the backend that the lease was held at some point during this call.
 
         Raises:
-            LeaseLostError: the lease is lost, or was released.
-            Unavailable: no answer within the coordinator's timeout. You know only what ``check`` says.
+            LeaseLostError: the lease was lost or released.
+            Unavailable: the backend did not respond within the coordinator's timeout.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
         self._backend.run(self._backend.verify(self._state))
 
     def export(self, lease_time: arguments.Seconds | None = None) -> str:
-        """Let go of the lease without freeing its name, so that another process can go on with it: see ``Coordinator.resume``.
+        """Hand the lease over without releasing it, so that another process can take it with ``Coordinator.resume``.
 
-        Stop your work first. From this call on, this handle is over: ``check`` raises, and nothing renews the lease. It keeps its token, so
-        no fence can tell late writes of this process from those of the next.
+        Stop your work first. The lease keeps its fencing token, so fencing cannot distinguish late writes by this
+        process from writes by the next holder. After this call, ``check`` raises and the lease is no longer renewed.
 
         Args:
-            lease_time: seconds, 0.1 to 7 days: the name stays taken at least this long for whoever resumes the lease. None: the time for
-                which it was acquired.
+            lease_time: how long the lease stays reserved for the next holder, in seconds (0.1 to 7 days). Defaults to
+                the lease time that was passed to ``acquire``.
 
         Returns:
-            A text for one ``resume``. It is a secret: who knows it, and can reach the nodes, can take the lease.
+            A string that can be passed to ``resume`` once. Treat it as a secret, because any client that has it can
+            take the lease.
 
         Raises:
-            LeaseLostError: the lease is over. It was not exported.
-            Unavailable, Indeterminate: no answer within the coordinator's timeout. The client frees the name in the background.
-            UsageError: a bad ``lease_time``, or called on the coordinator's I/O thread or in a forked child.
+            LeaseLostError: the lease has already ended, and was not exported.
+            Unavailable, Indeterminate: the request timed out. The client releases the lease in the background.
+            UsageError: ``lease_time`` is invalid, or the method was called on the coordinator's I/O thread or in a
+                forked child.
         """
         return self._backend.run(self._backend.export(self._state, self._lease_ms(lease_time)))
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
-        """Release the name now. Idempotent, and never frees a successor's lease.
+        """Release the lease. This is idempotent, and never affects a later holder of the same name.
 
         Args:
             outcome: how the work ended. With ``NOT_STARTED``, ``min_lease_time`` does not apply.
 
         Returns:
-            True if this holder had the lease until now. False if it was over before, or released already.
+            True if the lease was held until now, or False if it had already been lost or released.
 
         Raises:
-            Unavailable, Indeterminate: no answer within the coordinator's timeout. The client goes on releasing in the background
-                until the lease could have expired by itself.
+            Unavailable, Indeterminate: the request timed out. The client keeps retrying in the background until the
+                lease would have expired anyway.
             UsageError: called on the coordinator's I/O thread or in a forked child.
         """
         try:
@@ -331,23 +346,23 @@ class Lease(LeaseBase, Block):
         except UsageError:
             raise
         except BaseException:
-            # A signal handler has raised.
+            # A signal handler raised an exception, such as KeyboardInterrupt.
             release_all_soon(self._leases, outcome)
             raise
         return reason is not None and bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED
 
 
 class AsyncLease(LeaseBase, AsyncBlock):
-    """One grant, for tasks: ``Lease`` with verbs that you await, and ``async with``. When the coroutine around an ``async with`` is
-    closed, the block only begins the release.
+    """The asyncio version of ``Lease``, for use with ``await`` and ``async with``.
 
-    Cancelling a task that awaits ``release`` does not stop the release.
+    Cancelling a task that is awaiting ``release`` does not cancel the release. If a coroutine is closed inside an
+    ``async with`` block, the lease is released in the background.
     """
 
     __slots__ = ("_twin",)
 
-    def for_threads(self) -> Lease:
-        """The same lease for blocking callers. It lives as long as this handle, so the client takes neither of them for dropped."""
+    def _for_threads(self) -> Lease:
+        """Return a blocking handle for the same lease. This object keeps the returned handle alive."""
         twin: Lease | None = getattr(self, "_twin", None)
         if twin is None:
             twin = self._twin = Lease(self._backend, self._state)
@@ -368,15 +383,15 @@ class AsyncLease(LeaseBase, AsyncBlock):
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """See ``Lease.release``."""
         try:
-            freed = await self.begin_release(outcome)
+            freed = await self._begin_release(outcome)
         except BaseException:
-            # A signal handler may have raised before the release began.
+            # A signal handler may have raised an exception before the release started.
             release_all_soon(self._leases, outcome)
             raise
         return freed and self._state.reason != LossReason.REVOKED
 
-    def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
-        """Begin a release, whether or not you await the returned future. Its value: whether the cluster freed the name."""
+    def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
+        """Start releasing the lease, and return an optional future that says whether the backend released it."""
         self._backend.check_process()
         waiter = self._release_waiter(outcome)
         if self._backend.begin_release(self._state, outcome, waiter) is None:
@@ -387,6 +402,6 @@ class AsyncLease(LeaseBase, AsyncBlock):
         try:
             return TaskWaiter()
         except BaseException:
-            # No event loop runs: the coroutine was closed. The lease is released, but nobody can wait for it.
-            self.release_soon(outcome)
+            # There is no running event loop because the coroutine was closed, so release the lease in the background.
+            self._release_soon(outcome)
             raise

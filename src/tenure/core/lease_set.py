@@ -1,4 +1,4 @@
-"""Leases that were granted together, for threads and for tasks."""
+"""Sets of leases that ``acquire_all`` acquired together."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tenure.core.runtime.waiters import ThreadWaiter
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 
 
-def joined(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
-    """One outcome for all: the worst one, and of extensions the shortest."""
+def combine_outcomes(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
+    """Combine the outcomes of extending several leases into the least favorable one."""
     found = list(outcomes)
     if any(isinstance(outcome, NotHeld) for outcome in found):
         return NotHeld()
@@ -22,7 +22,7 @@ def joined(outcomes: Iterable[ExtendOutcome]) -> ExtendOutcome:
 
 
 class LeaseSet(tuple[Lease, ...], Block):
-    """Leases that were granted together, in the order of their names. A ``with`` block works as for a ``Lease``."""
+    """The leases from ``acquire_all``, in the order of their names. Like a ``Lease``, it is a context manager."""
 
     __slots__ = ()
 
@@ -31,24 +31,27 @@ class LeaseSet(tuple[Lease, ...], Block):
         return self
 
     def check(self) -> None:
-        """Raises LeaseLostError if any lease is over."""
+        """Raise LeaseLostError if any of the leases has ended."""
         for lease in self:
             lease.check()
 
     def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
-        """Extend all leases. Returns ``NotHeld`` if any lease is over, else ``Unknown`` if any outcome is unknown, else the shortest
-        ``Extended``.
+        """Extend all leases.
+
+        Returns ``NotHeld`` if any lease has ended, ``Unknown`` if any request timed out, and otherwise ``Extended``
+        with the shortest remaining time.
         """
         backend = self[0]._backend
         backend.check_blocking()
         waiting = [(lease._extension(lease_time), ThreadWaiter()) for lease in self]
         for request, waiter in waiting:
             backend.loop.start(request, waiter)
-        return joined(waiter.wait(backend.alive) for _, waiter in waiting)
+        return combine_outcomes(waiter.wait(backend.alive) for _, waiter in waiting)
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
-        """Release all leases at once. Returns True if all were held until now. Errors as in ``Lease.release``, after every lease was
-        tried.
+        """Release all leases concurrently, and return True if all of them were held until now.
+
+        Raises the same errors as ``Lease.release``, but only after trying to release every lease.
         """
         waiting: list[tuple[str, ThreadWaiter]] = []
         try:
@@ -61,7 +64,7 @@ class LeaseSet(tuple[Lease, ...], Block):
         except UsageError:
             raise
         except BaseException:
-            # A signal handler has raised.
+            # A signal handler raised an exception, such as KeyboardInterrupt.
             release_all_soon(self, outcome)
             raise
         ours = len(waiting) == len(self)
@@ -77,7 +80,7 @@ class LeaseSet(tuple[Lease, ...], Block):
 
 
 class AsyncLeaseSet(tuple[AsyncLease, ...], AsyncBlock):
-    """``LeaseSet`` for tasks."""
+    """The asyncio version of ``LeaseSet``."""
 
     __slots__ = ()
 
@@ -86,21 +89,21 @@ class AsyncLeaseSet(tuple[AsyncLease, ...], AsyncBlock):
         return self
 
     def check(self) -> None:
-        """Raises LeaseLostError if any lease is over."""
+        """Raise LeaseLostError if any of the leases has ended."""
         for lease in self:
             lease.check()
 
     async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
         """See ``LeaseSet.extend``."""
-        return joined(await asyncio.gather(*(lease.extend(lease_time) for lease in self)))
+        return combine_outcomes(await asyncio.gather(*(lease.extend(lease_time) for lease in self)))
 
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """See ``LeaseSet.release``."""
-        # All releases begin before the first is awaited, so that a cancelled caller leaves no lease unreleased.
+        # Start all releases before awaiting any, so that cancelling this task cannot leave a lease unreleased.
         try:
-            releasing = [lease.begin_release(outcome) for lease in self]
+            releasing = [lease._begin_release(outcome) for lease in self]
         except BaseException:
-            # No event loop runs, as in ``AsyncLease``, or Ctrl-C.
+            # Either there is no running event loop because the coroutine was closed, or Ctrl-C arrived.
             release_all_soon(self, outcome)
             raise
         freed = await asyncio.gather(*releasing, return_exceptions=True)

@@ -1,7 +1,7 @@
-"""What a holder knows of its lease: until when it certainly holds, and why it is over.
+"""The holder's view of a lease: its deadline on the local clock and, once it has ended, the reason.
 
-Any thread may look at a lease. Every look reads the clock again. Deadlines only grow, and reading one is reading one
-float. A lease that is lost stays lost, whatever reply comes late.
+Any thread may inspect a lease, and every check reads the clock. Reading a deadline needs no lock, because it is a
+single float that only increases. A lost lease stays lost, even if a successful renewal response arrives later.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from tenure.core.runtime.forks import this_process
 Confidence = Literal["held", "uncertain", "lost"]
 
 TIMED_OUT: Final = frozenset((LossReason.EXPIRED, LossReason.UNREACHABLE, LossReason.PAUSED))
-"""The reasons of leases whose time has passed."""
+"""The loss reasons that mean that the lease expired."""
 
-# The cluster rounds times down to milliseconds, so a lease may end up to 1 ms early. The rest lets the holder's timer fire late, and the
-# holder still learn of the loss before another caller gets the name.
+# A safety margin on the holder's deadline. 1 ms covers the backend's rounding to milliseconds. The rest allows the
+# holder's timer to fire late and still report the loss before another client acquires the lease.
 MARGIN_S: Final = 0.01
 WARN_AT: Final = 0.8
 RENEW_AT: Final = 1 / 3
-# A lease that is not renewed at half of its time is overdue.
+# A renewal counts as overdue when less than this fraction of the lease time is left.
 UNCERTAIN_BELOW: Final = 0.5
 
 
 def local_deadline(base: float, remaining_ms: int) -> float:
-    """Until when the receiver of a reply may count on its lease, by its own clock.
+    """Convert the remaining lease time in a response into a conservative deadline on the local clock.
 
     Args:
-        base: when the receiver sent the last frame that the raft leader had read before it made the reply.
-        remaining_ms: the remaining time that the reply states.
+        base: when the client sent the last message that the backend had read before it responded.
+        remaining_ms: the remaining lease time according to the response.
     """
     return base + remaining_ms * (1 - CLOCK_DRIFT) / 1000 - MARGIN_S
 
 
 def counted_from(deadline: float, lease_ms: int) -> float:
-    """The moment at which a full lease must begin to end at ``deadline``. The inverse of ``local_deadline``."""
+    """Return the start time of a full-length lease that ends at ``deadline``. The inverse of ``local_deadline``."""
     return deadline + MARGIN_S - lease_ms * (1 - CLOCK_DRIFT) / 1000
 
 
 class LeaseSession(Protocol):
-    """The session that renews a lease, together with others of the same lease time."""
+    """A session, which renews all of a process's leases that have the same lease time with a single request."""
 
     @property
     def deadline(self) -> float: ...
@@ -57,7 +57,7 @@ class LeaseSession(Protocol):
     def ended(self) -> bool: ...
     @property
     def renewing(self) -> bool:
-        """Whether the session will live on: a lease or an acquisition needs it."""
+        """Whether the session is still being renewed, because a lease or a pending ``acquire`` uses it."""
 
     def attach(self, lease: LeaseState) -> None: ...
     def watch(self, lease: LeaseState) -> None: ...
@@ -65,34 +65,37 @@ class LeaseSession(Protocol):
 
 
 class LeaseOwner(Protocol):
-    """What a lease needs from the client that holds it. Any thread may call."""
+    """The interface through which a lease reaches the client that holds it. All members are thread-safe."""
 
     @property
     def clock(self) -> Callable[[], float]: ...
     @property
     def guard(self) -> AbstractContextManager[object]: ...
     def expired(self, lease: LeaseState) -> None:
-        """A look at the clock found that the lease is over."""
+        """Called when a check finds that the lease's deadline has passed."""
 
 
 class LeaseState:
-    """One granted lease. ``Lease`` and ``AsyncLease`` are views of it.
+    """The mutable state of one lease, shared by its ``Lease`` and ``AsyncLease`` handles.
 
     Attributes:
-        own_deadline: from the lease's own grant and extensions.
-        longest_ms: the longest time that was ever requested, whether or not it was granted.
-        session: the session that renews the lease. Its deadline counts too.
+        own_deadline: the deadline from the lease's own grant and extensions, not counting its session.
+        longest_ms: the longest lease time ever requested, whether or not it was granted.
+        session: the session that renews the lease. The later of the two deadlines applies.
         free_early: see ``Coordinator.acquire``.
-        cut_off: its work was interrupted or cancelled, whatever outcome the release names.
-        granted_ms: how much of the lease time the holder may count on after each renewal. A store may grant less than all.
-        runs_until: the lease's end, if the deadline lies before it and moves there with each confirmation.
-        renew: renews or confirms the lease alone, if no session does. It is called every ``renew_every_s`` seconds.
+        interrupted: whether the work was interrupted or cancelled, regardless of the outcome passed to ``release``.
+        granted_ms: how long the holder can rely on the lease after each renewal. On a store, this may be less than the
+            lease time.
+        runs_until: the real expiry time, if the local deadline is earlier and advances with each confirmation from the
+            backend. Otherwise 0.
+        renew: renews or confirms a lease that has no session. It is called every ``renew_every_s`` seconds.
         renewed_at: when the lease itself was last granted or extended.
-        reason: why the lease is over. Empty while it is not.
-        detail: what was known when it ended: see ``LostEvent.detail``.
-        told: it ended against the holder's will, so ``lost`` is set.
-        given_back: the holder has released it, or was never reached.
-        handle: a weak reference to the caller's handle, whose callback warns if the caller drops a lease that is still renewed.
+        reason: why the lease ended, or an empty string while it is held.
+        detail: diagnostics about the loss. See ``LostEvent.detail``.
+        was_lost: whether the lease was lost rather than released, in which case ``lost`` is set.
+        released_by_holder: whether the lease was released or exported, or was never delivered to the application.
+        handle: a weak reference to the application's handle, used to warn if it is garbage-collected while the lease is
+            being renewed.
     """
 
     def __init__(
@@ -119,15 +122,15 @@ class LeaseState:
         self.renew_every_s = lease_ms / 1000 * RENEW_AT
         self.auto_extend = auto_extend
         self.free_early = True
-        self.cut_off = False
+        self.interrupted = False
         self.own_deadline = 0.0
         self.session: LeaseSession | None = None
         self.renewed_at = owner.clock()
         self.renew: Callable[[], object] | None = None
         self.reason: LossReason | Literal[""] = ""
         self.detail = ""
-        self.told = False
-        self.given_back = False
+        self.was_lost = False
+        self.released_by_holder = False
         self.warned = False
         self.warnings = 0
         self.timer: Timer | None = None
@@ -144,19 +147,19 @@ class LeaseState:
         return own if session is None else max(own, session.deadline)
 
     def prolong(self, deadline: float) -> None:
-        """Move the lease's own deadline, if that makes it later. Any thread may call."""
+        """Move the lease's own deadline forward, but never backward. Thread-safe."""
         with self.owner.guard:
             if deadline > self.own_deadline:
                 self.own_deadline = deadline
 
     def _ended(self) -> bool:
         if not self.reason and this_process() is not self.process:
-            # Without the guard, which a thread of the parent may have held during the fork.
-            self.told, self.reason = True, LossReason.PROCESS_FORKED
+            # Do not take the lock, because a thread in the parent may have been holding it during the fork.
+            self.was_lost, self.reason = True, LossReason.PROCESS_FORKED
         return bool(self.reason)
 
     def over(self) -> bool:
-        """Whether the lease is over for its holder. Looks at the clock."""
+        """Return whether the lease has ended, marking it as expired if its deadline has passed."""
         if self._ended():
             return True
         now = self.owner.clock()
@@ -165,9 +168,10 @@ class LeaseState:
         self.owner.expired(self)
         return True
 
-    def spent(self) -> bool:
-        """Whether the client may forget the lease. When a client closes, it keeps the lease until its time is over, because work may
-        still be ending.
+    def can_forget(self) -> bool:
+        """Return whether the client can stop tracking the lease.
+
+        A closing client keeps its leases until they expire, because their work may still be finishing.
         """
         return self.owner.clock() >= self.deadline() if self.reason == LossReason.CLOSING else self.over()
 
@@ -184,42 +188,44 @@ class LeaseState:
         return "held"
 
     def end(self, reason: LossReason, detail: str = "") -> bool:
-        """End the lease against its holder's will, once. Any thread may call. Returns False if it was over before."""
+        """Mark the lease as lost, and return False if it had already ended. Thread-safe."""
         with self.owner.guard:
             if self.reason:
                 return False
-            # In this order: a thread that reads the reason without the guard must also see whether it is a loss.
-            self.told, self.detail = True, detail
+            # Set ``reason`` last, so that a thread that reads it without the lock also sees the other two fields.
+            self.was_lost, self.detail = True, detail
             self.reason = reason
             return True
 
-    def give_back(self, how: LossReason = LossReason.RELEASED) -> LossReason | Literal[""] | None:
-        """The holder releases or exports the lease, once. Any thread may call.
+    def mark_released(self, how: LossReason = LossReason.RELEASED) -> LossReason | Literal[""] | None:
+        """Mark the lease as released or exported. Thread-safe.
 
-        Returns why the lease was over before, empty if it was not, or None if the holder has let go of it already.
+        Returns None if this was already done. Otherwise returns the reason why the lease had already ended, or an empty
+        string if it was still held.
         """
         self.over()
         with self.owner.guard:
-            if self.given_back:
+            if self.released_by_holder:
                 return None
-            self.given_back, self.handle = True, None
+            self.released_by_holder, self.handle = True, None
             reason = self.reason
             if not reason:
                 self.reason = how
             return reason
 
     def take_callbacks(self) -> list[Callable[[], object]]:
-        """For the client, once the lease is over: the callbacks of ``LostEvent`` to run."""
+        """Remove and return the callbacks registered through ``LostEvent``, to be run now that the lease has ended."""
         with self.owner.guard:
             callbacks, self.callbacks = self.callbacks, None
         return [] if callbacks is None else list(callbacks.values())
 
 
 class LostEvent:
-    """Set when a lease ends against its holder's will: it expired, was revoked, was not renewed, or its coordinator closes.
+    """An event that is set when a lease is lost: it expired, it was revoked, or its coordinator is closing.
 
-    A release does not set it, but ends every wait, with False. Threads use ``wait``, tasks use ``wait_async``, as many as you like.
-    ``is_set`` looks at the clock, so it is right even while the I/O thread cannot run.
+    Any number of threads can ``wait`` for it, and tasks can use ``wait_async``. Releasing the lease does not set the
+    event, but makes all waits return False. ``is_set`` reads the clock, so it is accurate even if the I/O thread is
+    blocked.
     """
 
     __slots__ = ("_lease",)
@@ -229,29 +235,28 @@ class LostEvent:
 
     @property
     def reason(self) -> LossReason | None:
-        """Why the lease was lost; None while it is not."""
+        """Why the lease was lost, or None if it has not been lost."""
         return self._lease.reason or None if self.is_set() else None
 
     @property
     def detail(self) -> str:
-        """What was known when the lease was lost: its last renewal, and the state of the connection. Empty while it is not lost.
+        """The time since the last renewal and any connection error, or an empty string if the lease was not lost.
 
-        For example ``last renewed 9.9 s ago; 127.0.0.1:7103: Connection refused``.
+        For example: ``last renewed 9.9 s ago; 127.0.0.1:7103: Connection refused``.
         """
         return self._lease.detail if self.is_set() else ""
 
     def is_set(self) -> bool:
-        return self._lease.over() and self._lease.told
+        return self._lease.over() and self._lease.was_lost
 
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the lease is lost.
 
         Args:
-            timeout: seconds. None: until the lease is lost or released.
+            timeout: seconds. By default, wait until the lease is lost or released.
 
         Returns:
-            True if the lease is lost. False if the timeout passed, or if the holder released the lease, so that it cannot be lost any
-                more.
+            True if the lease was lost, or False if the timeout expired or the lease was released.
         """
         clock = self._lease.owner.clock
         until = None if timeout is None else clock() + timeout
@@ -263,19 +268,20 @@ class LostEvent:
                 now = clock()
                 if until is not None and now >= until:
                     return False
-                # At most until the lease's deadline, so that this thread learns of the loss without the I/O thread.
+                # Wake up at the lease's deadline at the latest, so that this thread detects expiry even if the I/O
+                # thread is stuck.
                 end = self._lease.deadline() if until is None else min(until, self._lease.deadline())
                 lock.acquire(timeout=min(max(0.0, end - now) + 0.001, 3600.0))
         finally:
             cancel()
-        return self._lease.told
+        return self._lease.was_lost
 
     async def wait_async(self) -> bool:
-        """``wait`` for a task. Cancelling the task leaves nothing behind."""
+        """The asyncio version of ``wait``, without a timeout. It is safe to cancel."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
 
-        def tell() -> None:
+        def wake() -> None:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(settle)
 
@@ -283,25 +289,26 @@ class LostEvent:
             if not future.done():
                 future.set_result(None)
 
-        cancel = self._add(tell)
+        cancel = self._add(wake)
         try:
             if not self._lease.over():
                 await future
         finally:
             cancel()
-        return self._lease.told
+        return self._lease.was_lost
 
     def on_set(self, callback: Callable[[], object]) -> Callable[[], None]:
-        """Call ``callback`` once when the lease is lost. It runs on the client's I/O thread, so it must be quick and must not raise.
+        """Register a callback to run once when the lease is lost.
 
-        If the lease is lost already, ``callback`` runs at once. After a release it never runs.
+        The callback runs on the client's I/O thread, so it must return quickly and must not raise. It runs immediately
+        if the lease is already lost, and never runs if the lease is released.
 
         Returns:
-            A function that removes the callback.
+            A function that unregisters the callback.
         """
 
         def call() -> None:
-            if self._lease.told:
+            if self._lease.was_lost:
                 callback()
 
         return self._add(call)

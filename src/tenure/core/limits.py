@@ -1,8 +1,8 @@
-"""The limits of arguments, on every backend. Those of raft nodes are in ``cluster/protocol/limits.py``."""
+"""Argument limits that apply on every backend. Raft-specific limits are in ``cluster/protocol/limits.py``."""
 
 from typing import Final
 
-# The lease table is compiled with these. A change needs a new format level.
+# These limits are compiled into the Raft lease table, so changing one requires a new format level.
 NAME_MAX_BYTES: Final = 255
 NODE_ID_MAX_BYTES: Final = 255
 METADATA_MAX_BYTES: Final = 4096
@@ -13,20 +13,21 @@ MAX_LEADERS_MAX: Final = 1024
 RECORD_VALUE_MAX_BYTES: Final = 1 << 16
 TOKEN_MAX: Final = (1 << 53) - 1
 
-# A part of the metadata.
+# The worker version is stored in the lease's metadata.
 WORKER_VERSION_MAX_BYTES: Final = 64
-# Lists and mappings inside each other.
+# How deeply lists and mappings may be nested.
 METADATA_DEPTH_MAX: Final = 32
 WAIT_MAX_S: Final = 30 * 24 * 3600
 SCHEDULE_EVERY_MIN_MS: Final = 100
 SCHEDULE_EVERY_MAX_MS: Final = 366 * 24 * 3600 * 1000
 SCHEDULE_JITTER_MAX_MS: Final = 24 * 3600 * 1000
 
-# The default for all that leads for long. Such a lease is renewed, so its length only says how long nobody leads after a crash.
+# The default lease time for long-running leaders. Their leases are renewed automatically, so this only determines how
+# long a failover takes after a crash.
 RENEWED_LEASE_S: Final = 10.0
 
 # The first page of a listing is small, because a worker that polls a queue often needs no more.
 FIRST_PAGE: Final = 64
 
-# By how much two clocks may differ in speed.
+# The largest assumed difference between the rates of two clocks (1%).
 CLOCK_DRIFT: Final = 0.01

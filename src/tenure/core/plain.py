@@ -1,4 +1,4 @@
-"""Converts the values of the public API for JSON."""
+"""Converts the values that the public API returns into JSON-serializable data."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 def plain(value: Any) -> Any:
-    """Convert dataclasses to objects, bytes to hex, times to ISO 8601, NaN and infinity to None."""
+    """Convert dataclasses to dicts, bytes to hex, datetimes to ISO 8601, and NaN and infinity to None."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

@@ -1,4 +1,4 @@
-"""What holds on one backend, and what it can do."""
+"""Describes the guarantees and features of a backend."""
 
 from __future__ import annotations
 
@@ -8,28 +8,34 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class Promises:
-    """``coordinator.promises``: what differs between backends.
+    """The guarantees and features that differ between backends, available as ``coordinator.promises``.
 
-    On every backend a name has at most ``max_leaders`` holders, its tokens rise, and records refuse a stale writer.
-    If you call a verb of a part that is missing, it raises ``UsageError``.
+    On every backend, a name has at most ``max_leaders`` holders, its fencing tokens increase, and records reject writes
+    from a former holder. Using a feature that the backend does not support raises ``UsageError``.
 
     Attributes:
-        store: where the leases are kept, such as ``"raft"`` or ``"local"``.
-        fair_queue: waiting callers are served in order, without polling, and ``state`` shows them.
-        global_order: tokens and versions also rise across names and keys. Otherwise compare only those of one name or key.
-        poll_interval: the least seconds between two looks at a record that wakes nobody, such as a schedule's requests. 0: looks are free.
-        acquire_all: ``acquire_all`` works.
-        hand_over: ``Lease.export`` and ``resume`` work.
-        watches: ``watch``, ``records.watch`` and ``lease_history`` work. Without ``global_order``, a resumed watch starts with a gap.
-        candidates: strategic election works.
-        raft_group: ``status``, ``members`` and ``transfer_leadership`` work.
-        loss: whether tenure notices that the store lost data, as in a failover or a restore. Only then can it wait for forgotten holders.
-        records: ``"may_lose_writes"`` if a failover or a restart can undo a write that was confirmed. Then a finished job may run again.
-        grace: seconds for which nothing is granted after a store lost data. An outage of this length ends all leases. 0: no such period.
-        wakes: how a waiting caller learns that a name is free.
-        fence_in_transaction: ``tenure.fencing.fence`` works.
-        namespace: of a store's names and records.
-        warnings: the settings of the server that hurt, each with what to do.
+        store: the kind of backend, such as ``"raft"``, ``"postgresql"`` or ``"local"``.
+        fair_queue: whether waiting clients are served in order without polling, and are listed by ``state``.
+        global_order: whether tokens and versions also increase across names and keys. If not, only compare those of the
+            same name or key.
+        poll_interval: the minimum number of seconds between polls of a record that has no change notifications. 0 means
+            that polling is cheap.
+        acquire_all: whether ``acquire_all`` is supported.
+        hand_over: whether ``Lease.export`` and ``resume`` are supported.
+        watches: whether ``watch``, ``records.watch`` and ``lease_history`` are supported. Without ``global_order``, a
+            resumed watch starts with a gap.
+        candidates: whether strategic elections are supported.
+        raft_group: whether ``status``, ``members`` and ``transfer_leadership`` are supported.
+        loss: whether tenure detects that the store lost data, as in a failover or a restore. Only then can it wait for
+            leases that the store no longer knows about to expire.
+        records: ``"may_lose_writes"`` if a failover or a restart can undo an acknowledged write, in which case a
+            finished job may run again.
+        grace: seconds during which no lease is granted after the store lost data, or 0. An outage of this length ends
+            all leases.
+        wakes: whether a waiting client is notified (``"push"``) or polls (``"poll"``) for a free lease.
+        fence_in_transaction: whether ``tenure.fencing.fence`` is supported.
+        namespace: the namespace of the leases and records in a store.
+        warnings: descriptions of risky server settings, each with advice on how to fix it.
     """
 
     store: str
@@ -50,28 +56,32 @@ class Promises:
     warnings: tuple[str, ...] = ()
 
     def sentences(self) -> list[str]:
-        """What holds, for people."""
+        """Describe the backend's guarantees in human-readable sentences."""
         if self.store == "local":
-            return ["Leases and records live in this process. Other processes do not see them, and they end with it."]
+            return [
+                "Leases and records are kept in memory. Other processes cannot see them, and they are lost on exit."
+            ]
         if self.raft_group:
             return [
-                "Leases are granted while a majority of the members works together.",
+                "Leases are granted as long as a majority of the members is available.",
                 "Records survive the loss of a minority of the members.",
-                "Waiting callers are served in order, without polling.",
-                "Leases expire by cluster time. No wall clock is compared.",
+                "Waiting clients are served in order, without polling.",
+                "Lease expiry uses the Raft group's internal clock, and does not depend on wall clocks.",
                 "Tokens and events are ordered across all names.",
             ]
         return [
-            f"A loss of data is noticed. Nothing is granted for {self.grace:g} s after it, and an outage of that length ends all leases."
+            f"Data loss is detected. No lease is granted for {self.grace:g} s afterwards, "
+            "and an outage of that length ends all leases."
             if self.grace
-            else "A loss of data, such as a restore, is not waited out. Stop all holders before you restore.",
+            else "There is no grace period after data loss, so stop all lease holders before you restore a backup.",
             "Records are durable."
             if self.records == "durable"
-            else "Records may go back, so a finished job may run again. A step without key_ttl needs accept_lost_writes.",
-            "The store wakes waiting callers."
+            else "The store may lose writes, so a finished job may run again. "
+            "A step without key_ttl needs accept_lost_writes.",
+            "The store notifies waiting clients."
             if self.wakes == "push"
-            else "Waiting callers poll, at least once a second.",
+            else "Waiting clients poll at least once a second.",
             "Two holders are possible if the store's clock and a client's clock jump together.",
-            "Tokens and events are ordered for each name, and not between names.",
+            "Tokens and events are ordered within each name, but not across names.",
             *["tenure.fencing.fence checks a lease inside your own transaction."] * self.fence_in_transaction,
         ]

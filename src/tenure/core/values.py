@@ -1,4 +1,7 @@
-"""What verbs return: outcomes, events, and snapshots for people. A snapshot is never a reason to run."""
+"""The values that coordinators and leases return: outcomes, events and snapshots.
+
+Snapshots are for monitoring. They may already be out of date, so never use one to decide whether to run.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from typing import Any, Final, Literal
 
 
 class Outcome(IntEnum):
-    """How the action under a lease ended. Sent with the release."""
+    """How the work under a lease ended. It is reported to the backend when the lease is released."""
 
     NOT_STARTED = 0
     COMPLETED = 1
@@ -22,8 +25,9 @@ class Outcome(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Extended:
-    """The lease was extended, or would have lasted longer anyway. ``remaining``: seconds by this process's clock, rounded down to be
-    safe.
+    """The lease was extended, or already had more time left than was requested.
+
+    ``remaining`` is a conservative estimate of the seconds left, by this process's clock.
     """
 
     remaining: float
@@ -31,12 +35,12 @@ class Extended:
 
 @dataclass(frozen=True, slots=True)
 class NotHeld:
-    """The lease is over: it expired, was revoked, or was released. Nothing was changed."""
+    """The lease was not extended, because it had already expired, been revoked or been released."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """No answer came in time. The lease holds at least until its old deadline; try again before that."""
+    """The request timed out. The lease is still valid until its old deadline, so retry before then."""
 
 
 ExtendOutcome = Extended | NotHeld | Unknown
@@ -44,14 +48,14 @@ ExtendOutcome = Extended | NotHeld | Unknown
 
 @dataclass(frozen=True, slots=True)
 class LeaderInfo:
-    """One leader of a name.
+    """A current holder of a lease.
 
     Attributes:
-        node_id: the leader's name for people.
-        token: its fencing token.
-        slot: its slot in the name's group.
-        acquired_at: when it acquired the lease, by this machine's wall clock. For people only.
-        expires_in: seconds of cluster time until the lease ends, if it is not extended.
+        node_id: the holder's display name.
+        token: the lease's fencing token.
+        slot: the holder's slot, from 0 to ``max_leaders - 1``.
+        acquired_at: when the lease was acquired, by this machine's wall clock. For display only.
+        expires_in: seconds until the lease expires unless it is extended, by the backend's clock.
     """
 
     node_id: str
@@ -63,10 +67,13 @@ class LeaderInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaderState:
-    """Who leads a name. ``full_name`` is the name as it is stored, which differs from ``name`` for tenants. ``waiters``: how many callers
-    wait. ``waiting``: the ``node_id`` of each, first in line first, at most 100.
+    """A snapshot of who holds a lease.
 
-    ``"free"`` means that nobody leads. The name may still be occupied, by the ``min_lease_time`` of its last leader.
+    Attributes:
+        full_name: the name as the backend stores it, including any tenant prefix.
+        status: ``"free"`` if there is no holder. The previous holder's ``min_lease_time`` may still block the name.
+        waiters: the number of clients that are waiting for the lease.
+        waiting: the node ids of the first 100 waiting clients, in queue order.
     """
 
     name: str
@@ -79,11 +86,11 @@ class LeaderState:
 
 @dataclass(frozen=True, slots=True)
 class LeaderGroupState:
-    """All leaders of a name. ``max_leaders`` and ``available_slots`` are None while nobody holds the name: the holders bring the limit, and
-    the smallest one counts.
+    """A snapshot of all holders of a name.
 
-    A slot whose holder ended within its ``min_lease_time`` has no leader and is not available either. ``waiters`` and ``waiting`` are as in
-    ``LeaderState``.
+    ``max_leaders`` and ``available_slots`` are None while there is no holder, because the limit is the smallest
+    ``max_leaders`` that the current holders passed. A slot that was released within its ``min_lease_time`` counts as
+    neither active nor available. ``waiters`` and ``waiting`` are as in ``LeaderState``.
     """
 
     name: str
@@ -97,7 +104,7 @@ class LeaderGroupState:
 
 
 WORKER_VERSION: Final = "worker_version"
-"""The key of a lease's or candidate's metadata that holds the release of its program."""
+"""The metadata key under which a lease or a candidate stores its application's version."""
 
 
 def version_in(metadata: Mapping[str, Any]) -> str | None:
@@ -107,9 +114,12 @@ def version_in(metadata: Mapping[str, Any]) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """One live lease. Durations are seconds of cluster time. ``session`` is 0 if the lease is not auto-extended.
+    """An active lease. Durations are in seconds, by the backend's clock.
 
-    ``waiters``: how many callers wait for the name. ``waiting``: the ``node_id`` of the first five in line.
+    Attributes:
+        session: the id of the session that renews the lease, or 0 without ``auto_extend``.
+        waiters: the number of clients that are waiting for the name.
+        waiting: the node ids of the first five waiting clients.
     """
 
     name: str
@@ -128,18 +138,19 @@ class LeaseInfo:
 
     @property
     def worker_version(self) -> str | None:
-        """The release of the program that holds the lease. None if it does not say."""
+        """The version of the holder's application, or None if it did not report one."""
         return version_in(self.metadata)
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A replicated value.
+    """A value in ``coordinator.records``.
 
     Attributes:
-        value: its bytes.
-        version: new and larger at every write. No version is used twice, not even by another key or after a deletion.
-        token: of the lease under which the record was written. None: it was written under none and is bound to no name.
+        value: the stored bytes.
+        version: increases with every write, even after a deletion. Versions of different keys are only comparable if
+            the backend has ``promises.global_order``.
+        token: the fencing token of the lease that was used for the write, or None if there was no lease.
     """
 
     value: bytes
@@ -149,9 +160,14 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The raft group as one node sees it. ``cluster_time`` is in seconds. ``members`` are as the node describes them. ``grants_in``:
-    seconds until the group grants leases again after a restore. ``ephemeral``: this node keeps nothing on disk.
-    ``format_level``: the level that the group writes.
+    """One node's view of the Raft group.
+
+    Attributes:
+        members: one mapping for each member, as reported by the node.
+        cluster_time: the group's internal clock, in seconds.
+        grants_in: seconds until the group starts granting leases again after a restore.
+        ephemeral: whether this node keeps its data only in memory.
+        format_level: the version of the data format that the group writes.
     """
 
     cluster_id: str
@@ -171,14 +187,15 @@ class ClusterStatus:
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """One member of the raft group, as the raft leader sees it.
+    """The Raft leader's view of one member of the group.
 
     Attributes:
-        node_id: its advertised address.
-        role: ``"leader"`` or ``"follower"``. ``"joining"`` and ``"leaving"`` nodes are connected but do not count.
-        voter: whether the member counts for majorities. After losing its data it does not, until it has caught up.
-        connected: whether the raft leader is connected to it.
-        match_index, lag: how far its log is known to agree with the leader's, and by how many entries it is behind.
+        node_id: the member's advertised address.
+        role: ``"leader"``, ``"follower"``, ``"joining"`` or ``"leaving"``. The last two do not count toward the quorum.
+        voter: whether the member counts toward the quorum. A member that lost its data does not until it has caught up.
+        connected: whether the Raft leader is connected to the member.
+        match_index: the last index up to which the member's log is known to match the leader's.
+        lag: how many log entries the member is behind.
     """
 
     node_id: str
@@ -194,20 +211,22 @@ EventKind = Literal["granted", "extended", "released", "expired", "revoked", "va
 
 @dataclass(frozen=True, slots=True)
 class LeaseEvent:
-    """What happened to one lease. The events of a raft group are numbered, and every node gives an event the same number.
+    """A change to a lease, as delivered by ``Coordinator.watch``.
 
     Attributes:
-        sequence: the event's number, larger than that of every earlier event, also across a restore. You can resume a watch after it.
-        kind: ``"granted"``, ``"extended"`` (by hand, and only if you ask for it), ``"released"``, ``"expired"``, ``"revoked"``, or
-            ``"vacated"``: the ``min_lease_time`` after an early release has passed, and the slot is free.
-        name, slot, token, node_id: of the lease. ``node_id`` is the holder's name for people.
-        reason: for a release, how the action ended: ``"completed"``, ``"failed"``, ``"lost"``, ``"cancelled"``, ``"not_started"``;
-            ``"abandoned"``: the lease was granted to a caller that had given up; ``"process_ended"``: the holder's process died.
-            For a revocation ``"marked"``: the lease ends when its holder confirms, or at its deadline; or ``"forced"``: it ended at
-            once. Otherwise empty.
-        cluster_time: when it happened, in seconds of cluster time.
-        at: the same moment by the raft leader's wall clock, for people. None: the node that answered does not know it.
-        worker_version: for a grant, the release of the program that holds the lease, if it says so.
+        sequence: the event's sequence number, which you can pass as ``after`` to resume a watch. On a Raft group it is
+            the same on every node, and keeps increasing even across a restore.
+        kind: ``"granted"``, ``"extended"`` (only if requested, and only for ``Lease.extend``), ``"released"``,
+            ``"expired"``, ``"revoked"``, or ``"vacated"`` when a slot becomes free because the ``min_lease_time`` of a
+            released lease has passed.
+        name, slot, token, node_id: identify the lease and its holder.
+        reason: for a release, how the work ended: ``"completed"``, ``"failed"``, ``"lost"``, ``"cancelled"``,
+            ``"not_started"``, ``"abandoned"`` (the client had stopped waiting when the lease was granted) or
+            ``"process_ended"`` (the holder died). For a revocation, ``"marked"`` (the lease ends when the holder
+            confirms or it expires) or ``"forced"`` (it ended immediately). Otherwise empty.
+        cluster_time: when the event happened, in seconds on the backend's internal clock.
+        at: the same moment on the server's wall clock, for display. None if the responding server does not know it.
+        worker_version: for a grant, the version of the holder's application, if it reported one.
     """
 
     sequence: int
@@ -218,21 +237,22 @@ class LeaseEvent:
     node_id: str
     reason: str = ""
     cluster_time: float = 0.0
-    # Not every node knows it.
+    # Excluded from comparisons, because not every Raft node knows the wall-clock time of an event.
     at: datetime | None = field(default=None, compare=False)
     worker_version: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class WatchGap:
-    """The nodes no longer know some events, so you missed them. List the leases again with ``leases``.
+    """Marks events that a watch missed because the backend no longer has them. Call ``leases`` to resynchronize.
 
-    A node keeps only the newest events. It also loses older ones when it loads a snapshot, and when the raft group is restored or formed
-    again.
+    Backends only keep recent events. A Raft node also drops older ones when it loads a snapshot, and when the group is
+    restored or re-created.
 
     Attributes:
-        after: the number of the last event that you got.
-        sequence: the watch continues after this number. It is smaller than ``after`` if the raft group never gave out that number.
+        after: the sequence number of the last event that you received.
+        sequence: the watch continues after this number. It is less than ``after`` if the backend never issued that
+            number.
         kind: always ``"gap"``.
     """
 
@@ -243,17 +263,19 @@ class WatchGap:
 
 @dataclass(frozen=True, slots=True)
 class LeasePeriod:
-    """One holder's time with a name. For people, never for deciding to run.
+    """The period during which one process held a lease, as returned by ``lease_history``. For display only.
 
     Attributes:
-        name, slot, token, node_id: of the lease.
-        worker_version: which release of its program the holder runs, if it says so and the grant is still known.
-        since: when it was granted. None: not known.
-        until: when it ended, or will at the latest if it is ``"revoked"`` and not over. None: it goes on, or it is not known.
-        held_for: seconds of cluster time from the grant to the end, or until now. None: the grant is not known any more.
-        over: whether it has ended.
-        end: why it ended, or will: ``"released"``, ``"expired"``, ``"revoked"``; empty while nothing ends it.
-        reason: more about it, as in ``LeaseEvent.reason``.
+        name, slot, token, node_id: identify the lease and its holder.
+        worker_version: the version of the holder's application, if known.
+        since: when the lease was granted, or None if unknown.
+        until: when the lease ended or, for a pending revocation, when it will end at the latest. None if it is still
+            held or the time is unknown.
+        held_for: seconds from the grant to the end, or to now. None if the backend no longer has the grant event.
+        over: whether the lease has ended.
+        end: ``"released"``, ``"expired"`` or ``"revoked"``, or an empty string for an active lease that has not been
+            revoked.
+        reason: further detail, as in ``LeaseEvent.reason``.
     """
 
     name: str

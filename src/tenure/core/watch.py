@@ -1,6 +1,7 @@
-"""Watching: events one after the other, for threads and for tasks.
+"""Blocking and asyncio iterators over lease events and record changes.
 
-A watch asks for more only when you have taken all that it has. So nothing grows here while nobody takes the events.
+A watch only requests the next page once the previous one has been consumed, so a slow consumer does not cause unbounded
+buffering.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from tenure.core.values import LeaseEvent, Record, WatchGap
 
 WatchItem = LeaseEvent | WatchGap
 RecordItem = tuple[str, Record | None]
-"""A key and its record; None: the record was deleted."""
+"""A key and its record, which is None if the record was deleted."""
 Page = tuple[list[WatchItem], int]
 Item = TypeVar("Item")
 Self = TypeVar("Self")
 
 
 class WatchCursor(Generic[Item]):
-    """The position of a watch, for threads and tasks alike."""
+    """The state that blocking and asyncio watches share."""
 
     def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
         self._backend = backend
@@ -36,7 +37,7 @@ class WatchCursor(Generic[Item]):
         self._closed = False
 
     def _arrived(self, page: Any) -> Item | None:
-        """Store what a call brought, or None from a closed one. Returns the first item."""
+        """Buffer a page, which is None if the call was abandoned, and return the next item."""
         if page is not None:
             self._feed.store(page)
         return self._feed.take()
@@ -46,19 +47,20 @@ class WatchCursor(Generic[Item]):
         return self._closed
 
     def __del__(self) -> None:
-        # The application forgot to close the watch. After an interrupted ``__init__`` there is nothing to end.
+        # Abandon the pending request if the watch was never closed. ``_call`` is missing if ``__init__`` was
+        # interrupted.
         call = getattr(self, "_call", None)
         if call is not None and not self._backend.loop.forked:
             self._backend.loop.post(call.give_up)
 
-    def _ask(self, waiter: Waiter) -> None:
-        """Send the next request. Raises UsageError if the backend accepts none."""
+    def _request_page(self, waiter: Waiter) -> None:
+        """Request the next page. Raises UsageError if the coordinator is closed."""
         backend = self._backend
         backend.check_open("watch")
         call = self._call = self._feed.next_call()
         backend.loop.start(call, waiter)
         if self._closed:
-            # Another thread closed the watch before it could see the request.
+            # Another thread closed the watch before ``_call`` was set, so it could not abandon this request.
             backend.loop.post(call.give_up)
 
     def _close(self) -> None:
@@ -69,78 +71,79 @@ class WatchCursor(Generic[Item]):
 
 
 class ThreadWatch(WatchCursor[Item]):
-    """The steps of a watch for threads."""
+    """Base class of the blocking watches."""
 
     def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
         super().__init__(backend, feed)
         self._waiter: ThreadWaiter | None = None
-        # Reentrant, because such a lock knows its owner: a thread that is interrupted as it gets the lock can still release it.
-        self._turn = threading.RLock()
+        # An RLock tracks its owner, so a thread that is interrupted while acquiring it can safely try to release it.
+        self._lock = threading.RLock()
 
     def __iter__(self: Self) -> Self:
         return self
 
     def __next__(self) -> Item:
-        """Errors as in ``next``."""
-        told = self._next(None)
-        if told is None:
+        """Block until the next item arrives. Raises the same errors as ``next``."""
+        item = self._next(None)
+        if item is None:
             raise StopIteration
-        return told
+        return item
 
     def next(self, timeout: arguments.Seconds | None = None) -> Item | None:
-        """The next item. None if nothing happened within ``timeout``, or if the watch is closed.
+        """Return the next item, or None if none arrives within ``timeout`` or the watch is closed.
 
         Args:
-            timeout: seconds, 0.001 to 1 day. None: no limit.
+            timeout: seconds, 0.001 to 1 day. By default there is no limit.
 
         Raises:
-            UsageError: a bad ``timeout``, a forked child, or called on the coordinator's I/O thread.
+            UsageError: ``timeout`` is invalid, or the method was called in a forked child or on the coordinator's I/O
+                thread.
             Unavailable: the coordinator was closed.
-            ProtocolError: the other side does not speak this protocol.
+            ProtocolError: the server uses an incompatible protocol.
         """
         return self._next(None if timeout is None else self._backend.loop.clock() + arguments.timeout_s(timeout))
 
     def _next(self, until: float | None) -> Item | None:
-        """Returns None if the watch is closed, or if ``until`` passed before an event came or another thread left its step."""
+        """Return the next item, or None if the watch is closed or the deadline ``until`` passes first."""
         clock = self._backend.loop.clock
         try:
-            if not self._turn.acquire(timeout=-1 if until is None else max(0.0, until - clock())):
+            if not self._lock.acquire(timeout=-1 if until is None else max(0.0, until - clock())):
                 return None
             while not self._closed:
-                told = self._step(until)
-                if told is not None or (until is not None and clock() >= until):
-                    return told
+                item = self._step(until)
+                if item is not None or (until is not None and clock() >= until):
+                    return item
             return None
         finally:
-            # Another thread may have kept the lock all the time.
+            # The release fails if this thread never acquired the lock.
             with contextlib.suppress(RuntimeError):
-                self._turn.release()
+                self._lock.release()
 
     def _step(self, until: float | None) -> Item | None:
-        """Wait for one reply, at most."""
+        """Return a buffered item, or wait for at most one response."""
         backend = self._backend
         backend.check_process()
-        told = self._feed.take()
-        if told is not None:
-            return told
+        item = self._feed.take()
+        if item is not None:
+            return item
         backend.check_blocking()
         if self._waiter is None:
             waiter = ThreadWaiter()
-            self._ask(waiter)
+            self._request_page(waiter)
             self._waiter = waiter
         waiter = self._waiter
         while not waiter.done:
             left = ALIVE_CHECK_S if until is None else min(ALIVE_CHECK_S, until - backend.loop.clock())
             if left <= 0:
                 return None
-            waiter.patience(left)
+            waiter.wait_for(left)
             if not waiter.done and not backend.alive():
                 raise closing_error("watch")
         self._waiter = self._call = None
         return self._arrived(None if self._closed else waiter.take())
 
     def close(self) -> None:
-        """End the iteration, also in threads that wait in it. Idempotent."""
+        """Stop the iteration, waking any threads that are blocked in it. Closing twice is harmless."""
         self._close()
 
     def __enter__(self: Self) -> Self:
@@ -150,14 +153,14 @@ class ThreadWatch(WatchCursor[Item]):
         self.close()
 
 
-def _seen(future: asyncio.Future[Any]) -> None:
-    """The next step raises the error. If no step follows, asyncio must not log it as never retrieved."""
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    """Retrieve the future's exception, so that asyncio does not log it if the watch is never advanced again."""
     if not future.cancelled():
         future.exception()
 
 
 class TaskWatch(WatchCursor[Item]):
-    """The steps of a watch for the tasks of one event loop."""
+    """Base class of the asyncio watches. Each instance must be used from a single event loop."""
 
     def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
         super().__init__(backend, feed)
@@ -167,11 +170,11 @@ class TaskWatch(WatchCursor[Item]):
         return self
 
     async def __anext__(self) -> Item:
-        """Errors as in ``Watch.next``."""
-        told = await self.next()
-        if told is None:
+        """Wait for the next item. Raises the same errors as ``Watch.next``."""
+        item = await self.next()
+        if item is None:
             raise StopAsyncIteration
-        return told
+        return item
 
     async def next(self, timeout: arguments.Seconds | None = None) -> Item | None:
         """See ``Watch.next``."""
@@ -179,18 +182,18 @@ class TaskWatch(WatchCursor[Item]):
         until = None if timeout is None else clock() + arguments.timeout_s(timeout)
         while not self._closed:
             self._backend.check_process()
-            told = self._feed.take()
-            if told is not None:
-                return told
+            item = self._feed.take()
+            if item is not None:
+                return item
             if self._waiter is None:
                 waiter = TaskWaiter()
-                waiter.future.add_done_callback(_seen)
-                self._ask(waiter)
+                waiter.future.add_done_callback(_retrieve_exception)
+                self._request_page(waiter)
                 self._waiter = waiter
             waiter = self._waiter
             if waiter.future.get_loop() is not asyncio.get_running_loop():
-                # Only that loop gets the result.
-                raise UsageError("a step of this watch was begun on another event loop", "open a watch on each")
+                # The result of the pending request will only be delivered to the other loop.
+                raise UsageError("this watch is in use on another event loop", "open a separate watch for each loop")
             left = None if until is None else max(0.0, until - clock())
             # Unlike ``wait_for``, this does not cancel the request if the task is cancelled.
             await asyncio.wait({waiter.future}, timeout=left)
@@ -198,9 +201,9 @@ class TaskWatch(WatchCursor[Item]):
                 return None
             if self._waiter is waiter:
                 self._waiter = self._call = None
-                told = self._arrived(None if self._closed else waiter.future.result())
-                if told is not None:
-                    return told
+                item = self._arrived(None if self._closed else waiter.future.result())
+                if item is not None:
+                    return item
         return None
 
     async def close(self) -> None:
@@ -215,31 +218,31 @@ class TaskWatch(WatchCursor[Item]):
 
 
 class LeaseFeed:
-    """The position in the events of leases."""
+    """The ``Feed`` of lease events."""
 
     def __init__(self, backend: Backend, prefix: bytes, after: int, extended: bool) -> None:
         self._backend = backend
         self._prefix = prefix
         self._extended = extended
         self._page: deque[WatchItem] = deque()
-        self._seen = after
+        self._position = after
         self.sequence = after
 
     def next_call(self) -> Call[Page]:
-        return self._backend.events(self._prefix, self._seen, self._extended)
+        return self._backend.events(self._prefix, self._position, self._extended)
 
     def store(self, page: Page) -> None:
-        # One assignment: Ctrl-C cannot separate the page from its position.
-        self._page, self._seen = deque(page[0]), page[1]
+        # Assign both in one statement, so that Ctrl-C cannot leave the page and the position inconsistent.
+        self._page, self._position = deque(page[0]), page[1]
         if not self._page:
-            self.sequence = self._seen
+            self.sequence = self._position
 
     def take(self) -> WatchItem | None:
         if not self._page:
             return None
-        told = self._page.popleft()
-        self.sequence = told.sequence if self._page else self._seen
-        return told
+        item = self._page.popleft()
+        self.sequence = item.sequence if self._page else self._position
+        return item
 
 
 class _Sequence(WatchCursor[WatchItem]):
@@ -247,29 +250,33 @@ class _Sequence(WatchCursor[WatchItem]):
 
     @property
     def sequence(self) -> int:
-        """The number to resume after: of the last event that you got, or of a later one that does not concern this watch."""
+        """The sequence number to pass as ``after`` to resume this watch from its current position."""
         return int(self._feed.sequence)
 
 
 class Watch(_Sequence, ThreadWatch[WatchItem]):
-    """Iterates over what happens to leases. ``Coordinator.watch`` returns one. Each step blocks until something happens.
+    """A blocking iterator over lease events, returned by ``Coordinator.watch``.
 
-    The iteration ends when any thread closes the watch. It survives lost connections and failovers without a gap. During an outage it
-    waits. Close the watch, or use it in a ``with`` block.
+    The watch reconnects after lost connections and failovers, and waits during an outage. The iteration ends when any
+    thread closes the watch. Call ``close`` when you are done, or use it in a ``with`` block.
     """
 
 
 class AsyncWatch(_Sequence, TaskWatch[WatchItem]):
-    """``Watch`` for the tasks of one event loop. Close it, or use it in an ``async with`` block. A cancelled step loses no event."""
+    """The asyncio version of ``Watch``, for one event loop. Cancelling a wait does not lose an event.
+
+    Call ``close`` when you are done, or use it in an ``async with`` block.
+    """
 
 
 class RecordWatch(ThreadWatch[RecordItem]):
-    """Iterates over ``(key, record)``: first every record, then each change. ``Records.watch`` returns one.
+    """A blocking iterator over ``(key, record)``, returned by ``Records.watch``.
 
-    ``record`` is None if it was deleted. If a record changes quickly, you may get only its newest value. The iteration ends when any thread
-    closes the watch. While no node can be reached, it waits. Close the watch, or use it in a ``with`` block.
+    It yields every existing record first, and then each change. ``record`` is None for a deletion. If a record changes
+    rapidly, you may only see its latest value. During an outage the watch waits. The iteration ends when any thread
+    closes the watch. Call ``close`` when you are done, or use it in a ``with`` block.
     """
 
 
 class AsyncRecordWatch(TaskWatch[RecordItem]):
-    """``RecordWatch`` for the tasks of one event loop. Close it, or use it in an ``async with`` block."""
+    """The asyncio version of ``RecordWatch``, for one event loop. Close it, or use it in an ``async with`` block."""

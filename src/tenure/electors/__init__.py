@@ -1,4 +1,4 @@
-"""Run a function only where its name is granted: electors in every form, latches and the decorator."""
+"""Leader election: electors, latches and a decorator that run code only in the process that holds a lease."""
 
 from tenure.electors import identity
 from tenure.electors.aio_latch import AsyncLeaderLatch

@@ -1,6 +1,7 @@
-"""The asyncio latch: it leads for as long as it can, instead of for one action.
+"""The asyncio leader latch, which keeps leadership for as long as possible rather than for a single action.
 
-It waits for the name, leads, calls your callbacks, releases the name, and waits again.
+The latch loops: it waits for the lease, calls ``on_elected``, calls ``on_lost`` when leadership ends, releases the
+lease, and waits again.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.lease import AsyncLease, note_end
+from tenure.core.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async
-from tenure.electors.cancellation import LossFuture, give_back, keep_private, until_done
+from tenure.electors.cancellation import LossFuture, keep_private, release_and_wait, until_done
 from tenure.electors.options import ElectionOptions
 from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncState
@@ -28,7 +29,7 @@ from tenure.observe.listeners import ElectionListener
 
 log = logging.getLogger(__name__)
 
-# The pause after an immediate error. An outage is no such error: the latch goes on waiting.
+# The backoff after ``acquire`` raises an error. During an outage it does not raise, but keeps waiting.
 PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 8.0
 WAIT_S: Final = arguments.WAIT_MAX_MS / 1000
@@ -40,10 +41,11 @@ T = TypeVar("T")
 
 
 class AsyncLeaderLatch(AsyncState):
-    """Lead a name for as long as possible. If leadership is lost, the latch waits for the name again.
+    """Holds leadership for as long as possible, and competes for it again after losing it.
 
-    Use a latch for one name and one event loop. The arguments are those of ``LeaderLatch``; the callbacks are functions or coroutine
-    functions, and run one after the other, each in a task of its own, under the latch's lease.
+    A latch serves one lease name on one event loop. The arguments are those of ``LeaderLatch``, except that the
+    callbacks may also be coroutine functions. Callbacks run one at a time, each in its own task, and can get the
+    latch's lease from ``current_lease``.
 
     >>> import asyncio, tenure
     >>> async def main() -> bool:
@@ -73,35 +75,35 @@ class AsyncLeaderLatch(AsyncState):
         self._closed: asyncio.Future[None] | None = None
         self._closing = False
         self._over = False
-        # Tasks that wait until the latch leads.
+        # One future for each task that is blocked in ``wait``.
         self._waiting: set[asyncio.Future[None]] = set()
-        # The lease of the running callback.
+        # The lease that was passed to the callback that is currently running.
         self._calling: AsyncLease | None = None
         # The current or most recent period of leadership.
         self._run: ElectorRun[None] = ElectorRun("")
 
     def for_tenant(self, tenant_id: str) -> AsyncLeaderLatch:
-        """Return a latch for one tenant's names. See ``LeaderElector.for_tenant``. Raises UsageError once this latch is started."""
+        """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
         refuse_started(self._task is not None or self._closing)
-        twin = super().for_tenant(tenant_id)
-        twin._waiting = set()
-        return twin
+        clone = super().for_tenant(tenant_id)
+        clone._waiting = set()
+        return clone
 
     async def start(self, name: str) -> None:
-        """Start the latch in a task of its own, and return at once. Errors as in ``LeaderLatch.start``."""
+        """Start competing for ``name`` in a background task. Raises the same errors as ``LeaderLatch.start``."""
         refuse_started(self._task is not None or self._closing)
         stored = self._full_name(name)
         self._latch_request()
         self._closed = asyncio.get_running_loop().create_future()
         self._task = asyncio.get_running_loop().create_task(
-            self._take_part(stored, self._closed), name=f"tenure {stored}"
+            self._compete(stored, self._closed), name=f"tenure {stored}"
         )
 
     async def run(self, name: str, work: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
-        """Await ``work(*args, **kwargs)`` whenever this latch leads ``name``, until the work has ended by itself.
+        """Await ``work(*args, **kwargs)`` whenever this latch is the leader for ``name``, until the work finishes.
 
-        If the lease is lost, the work is cancelled, and begins again when the latch leads again. The work runs after ``on_elected``, in a
-        task of its own, under the latch's lease. The returned value and the errors are those of ``LeaderLatch.run``.
+        If the lease is lost, the work is cancelled, and it is restarted when the latch becomes leader again. It runs in
+        its own task, after ``on_elected``. The return value and errors are those of ``LeaderLatch.run``.
 
         >>> import asyncio, tenure
         >>> async def main() -> str | None:
@@ -121,11 +123,11 @@ class AsyncLeaderLatch(AsyncState):
             nonlocal working
             await self._call(on_elected, lease)
             if self.is_leader:
-                working = asyncio.get_running_loop().create_task(_worked(lease, work, args, kwargs))
+                working = asyncio.get_running_loop().create_task(_run_work(lease, work, args, kwargs))
                 keep_private(working)
-                working.add_done_callback(partial(look, lease))
+                working.add_done_callback(partial(on_work_done, lease))
 
-        def look(lease: AsyncLease, done: asyncio.Task[T]) -> None:
+        def on_work_done(lease: AsyncLease, done: asyncio.Task[T]) -> None:
             nonlocal ended
             if not lease.lost.is_set() and not self._closing:
                 ended = done
@@ -136,7 +138,7 @@ class AsyncLeaderLatch(AsyncState):
                 )
                 if error is not None:
                     self._run.failed(error)
-                self.begin_close()
+                self._begin_close()
             elif not done.cancelled() and (error := done.exception()) is not None:
                 log.warning("latch.work_interrupted name=%s token=%d error=%r", lease.name, lease.token, error)
 
@@ -144,13 +146,14 @@ class AsyncLeaderLatch(AsyncState):
             given_up = None
             if working is not None and not working.done():
                 working.cancel()
-                # The name is released when this returns, so nothing may cut this wait short.
+                # The lease is released when this callback returns, so wait for the work even if this task is cancelled.
                 given_up = await until_done(working)
             await self._call(on_lost, lease)
             if given_up is not None:
                 raise given_up
 
-        # The latch's task takes its first step after this one has waited for something. If ``start`` refuses, nothing is changed.
+        # Replace the callbacks only after ``start`` succeeds. This is safe because the latch's task cannot run before
+        # the next suspension.
         await self.start(name)
         self._on_elected, self._on_lost = begin, end
         try:
@@ -171,17 +174,17 @@ class AsyncLeaderLatch(AsyncState):
 
     @property
     def lease(self) -> AsyncLease | None:
-        """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
+        """The current lease, or None if the latch is not the leader or is being closed."""
         lease = self._lease
         return None if lease is None or lease.lost.is_set() or self._closing else lease
 
     @property
     def is_leader(self) -> bool:
-        """Whether the latch leads now, by this process's own clock. You may ask from any thread."""
+        """Whether the latch is currently the leader, according to the local clock. Thread-safe."""
         return self.lease is not None
 
     async def wait(self, timeout: arguments.Seconds | None = None) -> bool:
-        """Wait until the latch leads. See ``LeaderLatch.wait``."""
+        """Wait until the latch is the leader. See ``LeaderLatch.wait``."""
         limit_s = None if timeout is None else arguments.limit_s(timeout, "timeout")
         if self._task is None and not self._closing:
             raise UsageError("this latch was not started", "await start(name) first")
@@ -189,47 +192,51 @@ class AsyncLeaderLatch(AsyncState):
         loop = asyncio.get_running_loop()
         until = None if limit_s is None else loop.time() + limit_s
         while not (self.is_leader or self._over or self._closing):
-            news: asyncio.Future[None] = loop.create_future()
-            self._waiting.add(news)
+            wakeup: asyncio.Future[None] = loop.create_future()
+            self._waiting.add(wakeup)
             try:
-                # In Python 3.10 and 3.11, ``wait_for`` loses a cancellation that comes together with the result. This does not.
-                woken, _ = await asyncio.wait({news}, timeout=None if until is None else max(0.0, until - loop.time()))
+                # Avoid ``wait_for``, which in Python 3.10 and 3.11 swallows a cancellation that coincides with the
+                # result.
+                woken, _ = await asyncio.wait(
+                    {wakeup}, timeout=None if until is None else max(0.0, until - loop.time())
+                )
             finally:
-                self._waiting.discard(news)
+                self._waiting.discard(wakeup)
             if not woken:
                 break
         return self.is_leader
 
     @property
-    def _announced(self) -> AsyncLease | None:
-        """The lease that the callbacks know, until the last of them has returned."""
+    def _callback_lease(self) -> AsyncLease | None:
+        """The lease that was passed to the callbacks. It stays available until the last callback has returned."""
         return self._calling or self._lease
 
     async def close(self) -> None:
-        """Close the latch: if it leads, ``on_lost`` is called, and the name is released. Idempotent.
+        """Close the latch. If it is the leader, call ``on_lost`` and release the lease. Closing twice is harmless.
 
-        This waits until the name is released, unless a callback of the latch, or a task that it started, calls it. Cancelling the
-        wait does not stop the close.
+        This waits for the release, unless it is called from one of the latch's callbacks or a task that they started.
+        Cancelling the wait does not stop the latch from closing.
         """
-        self.begin_close()
-        lease = self._announced
+        self._begin_close()
+        lease = self._callback_lease
         own = lease is not None and context.current_lease(lease.name) is lease
         if self._task is not None and not own:
             await asyncio.wait({self._task})
 
     async def ended(self) -> None:
-        """Wait until it takes part no more."""
+        """Wait until the latch has stopped competing for leadership."""
         if self._task is not None:
             await asyncio.wait({self._task})
 
-    def begin_close(self) -> None:
+    def _begin_close(self) -> None:
         self._closing = True
         if self._closed is None:
             self._end()
         elif not self._closed.done():
             self._closed.set_result(None)
-            # A callback of the latch may be in ``wait``, and ``close`` waits for that callback.
-            self._announce()
+            # Wake the waiters now, because a callback may be blocked in ``wait`` while ``close`` waits for that
+            # callback.
+            self._wake_waiters()
 
     async def __aenter__(self) -> AsyncLeaderLatch:
         return self
@@ -237,34 +244,34 @@ class AsyncLeaderLatch(AsyncState):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await.
-            self.begin_close()
+            self._begin_close()
         else:
             await self.close()
 
     def _end(self) -> None:
         self._over = True
-        self._announce()
+        self._wake_waiters()
 
-    def _announce(self) -> None:
-        """Wake the tasks in ``wait``, which look for themselves."""
-        for news in self._waiting:
-            if not news.done():
-                news.set_result(None)
+    def _wake_waiters(self) -> None:
+        """Wake the tasks in ``wait``, so that they check the latch's state again."""
+        for wakeup in self._waiting:
+            if not wakeup.done():
+                wakeup.set_result(None)
 
-    async def _take_part(self, stored: str, closed: asyncio.Future[None]) -> None:
+    async def _compete(self, stored: str, closed: asyncio.Future[None]) -> None:
         pause_s = PAUSE_S
         try:
             while not self._closing:
                 run: ElectorRun[None] = ElectorRun(stored, self._listeners)
                 try:
-                    lease = await self._granted(stored, closed)
+                    lease = await self._wait_for_lease(stored, closed)
                 except UsageError as error:
-                    # The coordinator is closed, or an option is wrong: trying again does not help.
+                    # The coordinator is closed or an option is invalid, so retrying would not help.
                     log.warning("latch.ended name=%s error=%s", stored, error)
                     return
                 except Exception as error:
-                    # A ``node_id`` function may raise anything.
-                    run.unanswered(error)
+                    # Catch any exception, because a user-supplied ``node_id`` function may raise anything.
+                    run.acquire_failed(error)
                     known = isinstance(error, CoordinationError)
                     log.warning(
                         "latch.retry name=%s in_s=%g error=%s",
@@ -284,20 +291,22 @@ class AsyncLeaderLatch(AsyncState):
         finally:
             self._end()
 
-    async def _granted(self, stored: str, closed: asyncio.Future[None]) -> AsyncLease | None:
-        """Wait until the name is granted. Returns None if the latch is closed before."""
-        asking = asyncio.get_running_loop().create_task(self._aio.acquire(stored, **self._latch_request()))
-        keep_private(asking)
+    async def _wait_for_lease(self, stored: str, closed: asyncio.Future[None]) -> AsyncLease | None:
+        """Wait for the lease. Returns None if the latch is closed first."""
+        acquiring = asyncio.get_running_loop().create_task(self._aio.acquire(stored, **self._latch_request()))
+        keep_private(acquiring)
         try:
-            while not asking.done():
-                await asyncio.wait({asking} if closed.done() else {asking, closed}, return_when=asyncio.FIRST_COMPLETED)
+            while not acquiring.done():
+                await asyncio.wait(
+                    {acquiring} if closed.done() else {acquiring, closed}, return_when=asyncio.FIRST_COMPLETED
+                )
                 if closed.done():
-                    asking.cancel()
+                    acquiring.cancel()
         except BaseException:
-            asking.cancel()
-            asking.add_done_callback(_let_go)
+            acquiring.cancel()
+            acquiring.add_done_callback(_release_late_grant)
             raise
-        return None if asking.cancelled() else asking.result()
+        return None if acquiring.cancelled() else acquiring.result()
 
     def _latch_request(self) -> dict[str, Any]:
         request = self._request()
@@ -312,32 +321,32 @@ class AsyncLeaderLatch(AsyncState):
             if not self._closing and run.may_begin():
                 await self._lead(run, lease, closed)
         except GeneratorExit:
-            # The loop is gone, so this must not await.
+            # The coroutine is being closed, so it must not await.
             self._lease = None
             run.released = True
-            lease.release_soon(run.outcome())
+            lease._release_soon(run.outcome())
             raise
         finally:
-            await give_back(run, lease)
+            await release_and_wait(run, lease)
         if run.given_up is not None:
             raise run.given_up
 
     async def _lead(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
-        alarm = LossFuture(lease)
+        loss = LossFuture(lease)
         context.push(lease)
         self._lease = lease
-        self._announce()
+        self._wake_waiters()
         try:
             await self._call(self._on_elected, lease)
-            await asyncio.wait({alarm.future, closed}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({loss.future, closed}, return_when=asyncio.FIRST_COMPLETED)
             run.completed(None)
         except BaseException as error:
             run.failed(error)
             raise
         finally:
-            alarm.disarm()
+            loss.disarm()
             self._lease = None
-            self._announce()
+            self._wake_waiters()
             if not isinstance(run.error, GeneratorExit):
                 await self._call(self._on_lost, lease)
             context.remove(lease)
@@ -347,7 +356,7 @@ class AsyncLeaderLatch(AsyncState):
             return
         self._calling = lease
         try:
-            task = asyncio.get_running_loop().create_task(_called(callback, lease))
+            task = asyncio.get_running_loop().create_task(_run_callback(callback, lease))
             keep_private(task)
             given_up = await until_done(task)
         finally:
@@ -362,40 +371,42 @@ class AsyncLeaderLatch(AsyncState):
             raise given_up
 
 
-async def _worked(
+async def _run_work(
     lease: AsyncLease, work: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> T:
     try:
         return await work(*args, **kwargs)
     except BaseException as error:
-        note_end(error, lease)
+        mark_if_interrupted(error, lease)
         raise
 
 
-async def _called(callback: AsyncCallback, lease: AsyncLease) -> None:
+async def _run_callback(callback: AsyncCallback, lease: AsyncLease) -> None:
     made = callback(lease)
     if inspect.isawaitable(made):
         await made
 
 
-def _let_go(asking: asyncio.Task[AsyncLease | None]) -> None:
+def _release_late_grant(acquiring: asyncio.Task[AsyncLease | None]) -> None:
     """Release a lease that was granted just when the latch was cancelled."""
-    if not asking.cancelled() and asking.exception() is None and (lease := asking.result()) is not None:
-        lease.release_soon(Outcome.NOT_STARTED)
+    if not acquiring.cancelled() and acquiring.exception() is None and (lease := acquiring.result()) is not None:
+        lease._release_soon(Outcome.NOT_STARTED)
 
 
 def options_of_latch(options: ElectionOptions | None) -> ElectionOptions:
-    """A latch renews its lease, so by default it is short: its length only says how long nobody leads after a crash."""
+    """Return ``options``, or a default with a short lease, since the lease time only affects failover time."""
     return ElectionOptions(lease_time=RENEWED_LEASE_S) if options is None else options
 
 
 def refuse_started(started: bool) -> None:
     if started:
-        raise UsageError("this latch was started or closed before", "make a new one")
+        raise UsageError("this latch has already been started or closed", "create a new latch")
 
 
 def checked_callback(callback: C, field: str) -> C:
-    """Return the callback. Raises UsageError if it cannot be called."""
+    """Return ``callback`` unchanged. Raises UsageError unless it is callable or None."""
     if callback is not None and not callable(callback):
-        raise UsageError(f"{field} is {type(callback).__name__}, not a callable", "give a function of the lease")
+        raise UsageError(
+            f"{field} must be callable, got {type(callback).__name__}", "pass a function that takes the lease"
+        )
     return callback

@@ -1,6 +1,6 @@
-"""The event loop and the threads for runs that do not block their caller. One loop serves the whole process.
+"""The process-wide event loop and thread pools behind the future and thread electors and the blocking latch.
 
-Your code never runs on this loop: a callback that blocks would hold up every other run.
+User code always runs on a pool thread, because a callback that blocked the loop would delay every other run.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ from tenure.electors.thread_future import ThreadFuture
 
 T = TypeVar("T")
 
-# When the interpreter exits, running actions have this long to end.
+# How long running actions get to finish at interpreter exit.
 EXIT_S: Final = 1.5
 
 
 class Background:
-    """The loop and the threads of this process, from the first run until the process ends."""
+    """The background loop and thread pools of this process. They are created on first use and live until exit."""
 
     def __init__(self) -> None:
         self._io = IoThread("tenure-runs", LoopEnv)
-        # Each run, with a function that says whether it still waits for its name.
+        # Maps each unfinished run to a function that returns whether it is still waiting for its lease.
         self._live: dict[ThreadFuture[Any], Callable[[], bool]] = {}
         self._tasks: dict[ThreadFuture[Any], asyncio.Task[None]] = {}
         self.workers = ThreadPool("tenure-worker")
-        # For latches. Their callbacks may work for as long as they lead, so no latch may wait for another's thread.
+        # This pool is unbounded, because a latch's callback may occupy its thread for as long as the latch is the
+        # leader.
         self.latches = ThreadPool("tenure-worker", sys.maxsize)
-        # Closes what runs here until it is closed, by its owner.
+        # Functions that close the running latches at interpreter exit, keyed by latch.
         self.closers: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}
 
     def begin(
@@ -45,25 +46,25 @@ class Background:
         """Run a coroutine on the loop, in a copy of the caller's context.
 
         Args:
-            drive: makes the coroutine. It may raise nothing but its cancellation.
-            ending: returns the run's value, or raises, once the coroutine has ended.
-            waits: returns whether the run still waits for its name. Called on the loop.
+            drive: creates the coroutine, which must not raise anything except CancelledError.
+            ending: called after the coroutine finishes, to return the run's value or raise its error.
+            waits: returns whether the run is still waiting for its lease. Called on the loop.
 
         Returns:
-            A future that is settled on a worker thread.
+            A future that is resolved on a worker thread.
         """
-        future: ThreadFuture[T] = ThreadFuture(lambda: self._io.call(self._call_off, future))
+        future: ThreadFuture[T] = ThreadFuture(lambda: self._io.call(self._cancel_work, future))
         self._live[future] = waits
         try:
             self._io.call(self._start, future, drive, ending)
         except BaseException:
-            # After Ctrl-C the caller has no future to cancel.
+            # After Ctrl-C the caller never receives the future, so cancel it here.
             future.cancel()
             raise
         return future
 
     def call(self, work: Callable[..., object], *args: object) -> None:
-        """Call ``work`` on the loop soon."""
+        """Schedule ``work`` on the loop."""
         self._io.call(work, *args)
 
     def run(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
@@ -71,7 +72,7 @@ class Background:
         return self._io.start(work)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine as ``run`` does, and wait for it. An interrupt cancels it."""
+        """Like ``run``, but block until the coroutine finishes. It is cancelled if the wait is interrupted."""
         waiter = ThreadWaiter()
         begun: list[asyncio.Task[T]] = []
 
@@ -101,28 +102,28 @@ class Background:
         self._tasks.pop(future, None)
 
         def settle() -> None:
-            # First, so that nothing is left when the future's waiters wake up.
+            # Remove the run first, so that it no longer counts as live when the future's waiters wake up.
             self._live.pop(future, None)
             future.settle(ending)
 
         try:
             self.workers.submit(settle)
         except RuntimeError:
-            # The interpreter exits and starts no more threads.
+            # The interpreter is exiting, so no new thread can be started.
             settle()
 
-    def _call_off(self, future: ThreadFuture[Any]) -> None:
+    def _cancel_work(self, future: ThreadFuture[Any]) -> None:
         task = self._tasks.get(future)
         if task is not None:
             task.cancel()
 
     @property
     def live(self) -> int:
-        """The number of runs that are not over."""
+        """The number of unfinished runs."""
         return len(self._live)
 
     def stop_waiting(self, runs: Iterable[ThreadFuture[Any]]) -> None:
-        """Cancel those of the runs that still wait for their name."""
+        """Cancel any of the given runs that are still waiting for their lease."""
         self._io.call(self._stop_waiting, list(runs))
 
     def _stop_waiting(self, runs: list[ThreadFuture[Any]]) -> None:
@@ -131,8 +132,8 @@ class Background:
             if waits is not None and waits():
                 future.cancel()
 
-    def leave(self) -> None:
-        """Cancel waiting runs when the interpreter exits, and give running ones ``EXIT_S`` seconds. Leases that remain expire."""
+    def on_exit(self) -> None:
+        """At exit, cancel waiting runs and give running ones ``EXIT_S`` seconds to finish."""
         runs = list(self._live)
         self.stop_waiting(runs)
         closing = [self.run(close()) for close in list(self.closers.values())]
@@ -143,14 +144,14 @@ _backgrounds: Final = PerProcess(Background)
 
 
 def background() -> Background:
-    """Return the one of this process."""
+    """Return this process's ``Background``, creating it on first use."""
     return _backgrounds.get()
 
 
-def _leave() -> None:
+def _on_exit() -> None:
     if found := _backgrounds.peek():
-        found.leave()
+        found.on_exit()
 
 
-# Registered after the client's own hook, so it runs before that one, while coordinators can still release.
-atexit.register(_leave)
+# Exit hooks run in reverse order, so this one runs before the client's hook, while leases can still be released.
+atexit.register(_on_exit)

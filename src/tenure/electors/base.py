@@ -1,4 +1,4 @@
-"""What all electors share: the coordinator, the options, names and tenants."""
+"""Base classes for electors and latches, which handle options, lease names and tenants."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ Self = TypeVar("Self", bound="ElectorBase")
 
 
 class ElectorBase:
-    """The base of all electors and latches.
+    """Base class of all electors and latches.
 
     Attributes:
-        tenant: the tenant whose names this elector leads; None without one.
+        tenant: the tenant id that was passed to ``for_tenant``, or None.
     """
 
     tenant: str | None = None
-    # Whether this form can cancel a running action.
+    # Whether this kind of elector can cancel a running action.
     _cancellable: ClassVar[bool] = False
     _default_options: ClassVar[ElectionOptions] = ElectionOptions()
 
@@ -46,27 +46,29 @@ class ElectorBase:
     ) -> None:
         options = self._default_options if options is None else options
         if not isinstance(options, ElectionOptions):
-            raise UsageError(f"options are {type(options).__name__}", "give ElectionOptions(…)")
+            raise UsageError(
+                f"options must be an ElectionOptions, got {type(options).__name__}", "pass ElectionOptions(…)"
+            )
         if not callable(getattr(coordinator, "acquire", None)):
             raise UsageError(
-                f"an elector needs a coordinator, not {type(coordinator).__name__}",
-                "give what tenure.join, tenure.connect or tenure.local returned",
+                f"an elector needs a coordinator, got {type(coordinator).__name__}",
+                "pass the result of tenure.connect, tenure.join or tenure.local",
             )
         if options.on_lost == "cancel" and not self._cancellable:
             raise UsageError(
-                'on_lost is "cancel", and a function in a thread cannot be cancelled',
-                "leave it out and watch current_lease().lost in the action, or use AsyncLeaderElector",
+                'on_lost="cancel" is not supported here, because a function running in a thread cannot be cancelled',
+                "omit it and check current_lease().lost in the action, or use AsyncLeaderElector",
             )
         self.options = options
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
-        # A test's own coordinator may have no clock, and a mock passes ``isinstance``.
+        # A test double may not have a clock. Check the real type, because a mock can pass ``isinstance``.
         clock = self._coordinator.monotonic if issubclass(type(self._coordinator), Coordinator) else boot_clock
         self._listeners = Listeners(checked(listeners, history, metrics), clock)
 
     @property
     def options(self) -> ElectionOptions:
-        """The options you gave, or the defaults."""
+        """The options that were passed to the constructor, or the defaults."""
         return self._options
 
     @options.setter
@@ -76,31 +78,32 @@ class ElectorBase:
         self._arguments = acquire_arguments(options)
 
     def for_tenant(self: Self, tenant_id: str) -> Self:
-        """Return the same elector for one tenant's names: ``name`` is stored as ``tenant:<tenant_id>:<name>``.
+        """Return a copy of this elector that prefixes every lease name with ``tenant:<tenant_id>:``.
 
-        Tenants separate names. They are no security boundary. Inside the action the lease shows the stored name.
+        Tenants only keep names apart, and are not a security boundary. Inside the action, ``lease.name`` includes the
+        prefix.
 
         Args:
-            tenant_id: text as for a name, without ``:``. The stored name may have 255 characters in all.
+            tenant_id: a valid lease name without ``:``. The prefixed name may have at most 255 characters.
 
         Raises:
-            UsageError: a bad tenant id, or this elector has a tenant already.
+            UsageError: the tenant id is invalid, or this elector already has a tenant.
         """
         if self.tenant is not None:
             raise UsageError(
-                f"this elector belongs to tenant {self.tenant!r}", "call for_tenant on the elector that has no tenant"
+                f"this elector already belongs to tenant {self.tenant!r}", "call for_tenant on the original elector"
             )
         _check_without_colon(tenant_id, "tenant_id")
-        twin = copy.copy(self)
-        twin.tenant = tenant_id
-        return twin
+        clone = copy.copy(self)
+        clone.tenant = tenant_id
+        return clone
 
     @property
     def _cancels(self) -> bool:
         return self._cancellable and self.options.on_lost != "signal"
 
     def _full_name(self, name: str) -> str:
-        """Return the name as it is stored. Raises UsageError for a bad name."""
+        """Validate a lease name and add the tenant prefix, if any. Raises UsageError if the name is invalid."""
         if self.tenant is None:
             arguments.name(name)
             return name
@@ -110,19 +113,19 @@ class ElectorBase:
         return full_name
 
     def _new_run(self, name: str) -> ElectorRun[Any]:
-        """Begin the record of a run. Raises UsageError for a bad name."""
+        """Create the state of a new run. Raises UsageError if the name is invalid."""
         return ElectorRun(self._full_name(name), self._listeners)
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
-        """Return what acquires the name for blocking code: a ``partial``, which is no Python frame. See ``elector._run``."""
+        """Return a function that acquires the lease, as a ``partial`` so that it adds no interruptible Python frame."""
         attempt, acquire = self._prepared, self._coordinator.acquire
-        # A user's test may have replaced the method.
+        # Rebuild the cached partial if a test has patched ``acquire``, or if the node id can change between attempts.
         if attempt is None or attempt.func != acquire or callable(self._options.node_id):
             attempt = self._prepared = functools.partial(acquire, **self._request())
         return attempt
 
     def _request(self) -> dict[str, Any]:
-        """Return the arguments of one ``acquire``. Calls the ``node_id`` function that you may have given."""
+        """Return the keyword arguments for one ``acquire``, calling the ``node_id`` function if there is one."""
         return {**self._arguments, "node_id": self._current_node_id()}
 
     def _current_node_id(self) -> str | None:
@@ -131,12 +134,12 @@ class ElectorBase:
 
 
 class GroupBase(ElectorBase):
-    """An elector that allows two leaders unless you give options."""
+    """Base class of the leader group electors, which allow two leaders by default."""
 
     _default_options = ElectionOptions(max_leaders=2)
 
     def _as_configured(self, name: str, state: LeaderGroupState) -> LeaderGroupState:
-        """Show the caller's own name, and the elector's own limit while nobody leads."""
+        """Return the state with the unprefixed name, using this elector's ``max_leaders`` if there is no holder."""
         limit = self.options.max_leaders
         found = state.max_leaders if state.max_leaders is not None else limit
         free = state.available_slots if state.available_slots is not None else limit
@@ -144,29 +147,31 @@ class GroupBase(ElectorBase):
 
 
 class BlockingState(ElectorBase):
-    """An elector with a blocking ``state``."""
+    """Adds the blocking ``state`` method to an elector."""
 
     def state(self, name: str, *, consistent: bool = False) -> LeaderState:
-        """Show who leads ``name`` now. Use it for people and dashboards, never to decide whether to run.
+        """Return a snapshot of who holds ``name``. Use it for monitoring only, never to decide whether to run.
 
         Args:
-            name: the name you lead. A tenant's elector shows it as ``name``, and the stored name as ``full_name``.
-            consistent: include everything that was acknowledged before this call. This costs a round through the log.
+            name: the lease name. For a tenant's elector, the result has the prefixed name in ``full_name``.
+            consistent: reflect every change that was acknowledged before this call. On a Raft group this may cost a
+                round of replication.
 
         Raises:
-            UsageError: a bad name.
-            Unavailable: no raft leader with a majority answered.
+            UsageError: the name is invalid.
+            Unavailable: the backend did not respond in time.
         """
         return replace(self._coordinator.state(self._full_name(name), consistent=consistent), name=name)
 
 
 class BlockingGroupState(GroupBase):
-    """An elector of several leaders with a blocking ``group_state``."""
+    """Adds the blocking ``group_state`` method to a leader group elector."""
 
     def group_state(self, name: str, *, consistent: bool = False) -> LeaderGroupState:
-        """Show who leads the slots of ``name`` now, and how many slots are free.
+        """Return a snapshot of the current leaders of ``name`` and the number of free slots.
 
-        Arguments and errors are those of ``LeaderElector.state``. While nobody leads, ``max_leaders`` is this elector's own.
+        The arguments and errors are those of ``LeaderElector.state``. If there is no leader, ``max_leaders`` is taken
+        from this elector's options.
         """
         return self._as_configured(name, self._coordinator.group_state(self._full_name(name), consistent=consistent))
 
@@ -175,10 +180,10 @@ def _check_without_colon(value: str, field: str) -> None:
     arguments.name(value, field)
     if ":" in value:
         raise UsageError(
-            f"{field} {value!r} has a ':'", "it would mean another tenant's name; use a text as for a name, without ':'"
+            f"{field} {value!r} must not contain ':'", "remove it, or the name could collide with another tenant's"
         )
 
 
 def holder_of(state: LeaderState) -> str | None:
-    """Return the node id of who holds the name, if anyone does."""
+    """Return the node id of the current holder, or None if there is none."""
     return None if state.leader is None else state.leader.node_id

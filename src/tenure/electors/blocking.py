@@ -1,6 +1,7 @@
-"""Blocking electors: the action runs in the calling thread.
+"""Blocking electors, which run the action in the calling thread.
 
-A signal handler may raise between any two instructions of acquire, run and release. ``_run`` decides what the end of a run means.
+A signal handler can raise an exception between any two instructions, so this code is structured to release the lease
+wherever it is interrupted.
 """
 
 from __future__ import annotations
@@ -27,43 +28,45 @@ L = TypeVar("L", bound="Lease | None")
 
 
 class LeadingMixin(BlockingState):
-    """``leading`` for a ``with`` block in the calling thread. Every elector that threads use has it."""
+    """Adds the ``leading`` context manager to the electors that are used from threads."""
 
     @overload
     def leading(self, name: str, *, optional: Literal[False] = False) -> Leading[Lease]: ...
     @overload
     def leading(self, name: str, *, optional: bool) -> Leading[Lease | None]: ...
     def leading(self, name: str, *, optional: bool = False) -> Leading[Lease] | Leading[Lease | None]:
-        """Lead ``name`` for the length of a ``with`` block: ``with elector.leading("job") as lease:``.
+        """Hold the lease on ``name`` during a ``with`` block: ``with elector.leading("job") as lease:``.
 
-        The block ends with a release, whichever way you leave it. An exception of the block reaches you unchanged. If the block ends
-        without one after its lease was lost, you get ``LeaseLostError``.
+        The lease is always released when the block exits, and exceptions from the block propagate unchanged.
 
         Args:
-            name: the name to lead.
-            optional: yield None if the name is not granted, instead of raising ``NotLeaderError``.
+            name: the lease name.
+            optional: if the lease is not acquired, yield None instead of raising ``NotLeaderError``.
 
         Raises:
-            NotLeaderError: on entry: the name was not granted within ``wait_time``.
-            Unavailable, Indeterminate, UsageError: on entry, as ``run_if_leader``.
-            LeaseLostError: on exit.
+            NotLeaderError: on entry, if the lease was not acquired within ``wait_time``.
+            Unavailable, Indeterminate, UsageError: on entry, as for ``run_if_leader``.
+            LeaseLostError: on exit, if the block finished normally but the lease had been lost.
         """
         return Leading(self, name, optional)
 
 
 class LeaderElector(LeadingMixin):
-    """Run a plain function only where its name is granted, in the calling thread.
+    """Runs a function in the calling thread, but only if this process acquires the lease.
 
-    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
+    An elector can be shared between threads. It is not reentrant: a nested call for the same name competes with the
+    outer one.
 
     Args:
-        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
-        options: see ``ElectionOptions``. ``on_lost="cancel"`` is refused, since nobody can cancel a running function.
-        listeners: they follow each run: your own ``ElectionListener``, or a history or metrics of ``tenure.observe``.
-        history, metrics: one more listener each.
+        coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
+        options: see ``ElectionOptions``. ``on_lost="cancel"`` is rejected, because a running function cannot be
+            cancelled.
+        listeners: ``ElectionListener`` objects that receive the events of each run, such as the history and metrics in
+            ``tenure.observe``.
+        history, metrics: shortcuts that each add one more listener.
 
     Raises:
-        UsageError: a bad argument.
+        UsageError: an argument is invalid.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -73,32 +76,36 @@ class LeaderElector(LeadingMixin):
     """
 
     def run_if_leader(self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
-        """Run ``action(*args, **kwargs)`` if you are granted ``name`` within ``wait_time``, and release the name afterwards.
+        """Acquire the lease on ``name``, call ``action(*args, **kwargs)``, and release the lease.
 
         Args:
-            name: the name to lead.
-            action: a function whose work is done when it returns. Coroutines, generators and futures are refused.
+            name: the lease name.
+            action: a function that finishes its work before it returns. Coroutine functions, generator functions and
+                functions that return a future are rejected.
 
         Returns:
-            The action's value, or None if the name was not granted. The action did not run then.
+            The action's return value, or None if the lease was not acquired within ``wait_time`` and the action was
+            skipped.
 
         Raises:
-            LeaseLostError: the lease was lost while the action ran. An exception of the action is the ``__cause__``.
-            Unavailable: no raft leader with a majority answered. The action did not run.
-            Indeterminate: the answer was lost, and asking again did not help in time. The action did not run.
-            UsageError: a bad name or action.
-            BaseException: the action's own exception, unchanged, after the release.
+            LeaseLostError: the lease was lost while the action ran. If the action raised, its exception is the
+                ``__cause__``.
+            Unavailable: the backend did not respond in time. The action did not run.
+            Indeterminate: the request timed out with an unknown outcome. The action did not run.
+            UsageError: the name or the action is invalid.
+            BaseException: any exception from the action is re-raised unchanged after the release.
         """
         return self._run(name, action, args, kwargs).value()
 
     def run_if_leader_result(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> RunResult[T]:
-        """Do the same as ``run_if_leader``, and return ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``.
+        """Like ``run_if_leader``, but return ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``.
 
         Raises:
-            Unavailable, Indeterminate, UsageError: as ``run_if_leader``.
-            BaseException: an exception of the action that is no ``Exception``, such as ``KeyboardInterrupt``, after the release.
+            Unavailable, Indeterminate, UsageError: as for ``run_if_leader``.
+            BaseException: if the action raises something that is not an ``Exception``, such as ``KeyboardInterrupt``,
+                it is re-raised after the release.
         """
         run = self._run(name, action, args, kwargs)
         if run.lease is None:
@@ -109,7 +116,7 @@ class LeaderElector(LeadingMixin):
         try:
             return holder_of(self._coordinator.state(full_name, timeout=HOLDER_TIMEOUT_S))
         except CoordinationError:
-            # The run was skipped anyway. The holder is only shown to people.
+            # The holder is only informational, so a failed lookup should not turn a skipped run into an error.
             return None
 
     def _run(
@@ -118,8 +125,9 @@ class LeaderElector(LeadingMixin):
         check_sync(action)
         run: ElectorRun[T] = self._new_run(name)
         granted: list[Lease | None] = []
-        # Ctrl-C may raise between any two instructions. ``extend`` itself stores the grant, with no Python instruction between the
-        # coordinator's return and the list. The release stands in two nested ``finally`` blocks: one interrupt cuts short only one.
+        # Ctrl-C can raise between any two Python instructions. ``list.extend`` stores the lease from C code, so it
+        # cannot get lost between the return and the assignment. The release is in two nested ``finally`` blocks,
+        # because one interrupt can abort only one of them.
         try:
             try:
                 acquire = self._attempt(run.name)
@@ -137,7 +145,7 @@ class LeaderElector(LeadingMixin):
             except BaseException as error:
                 run.failed(error)
                 if not granted:
-                    run.unanswered(error)
+                    run.acquire_failed(error)
                 if not run.begun or not isinstance(error, Exception):
                     raise
             finally:
@@ -148,7 +156,7 @@ class LeaderElector(LeadingMixin):
 
 
 class LeaderGroupElector(BlockingGroupState, LeaderElector):
-    """``LeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2.
+    """A ``LeaderElector`` for several concurrent leaders (two by default), with a ``group_state`` method.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -159,24 +167,24 @@ class LeaderGroupElector(BlockingGroupState, LeaderElector):
 
 
 class Leading(Generic[L]):
-    """The context manager that ``leading`` returns. Use it once."""
+    """The single-use context manager that ``leading`` returns."""
 
     def __init__(self, elector: LeadingMixin, name: str, optional: bool) -> None:
         self._elector = elector
         self._optional = optional
         self._run: ElectorRun[None] = elector._new_run(name)
-        self._granted: list[Lease | None] = []
-        # After an interrupt before the first instruction of ``__exit__``, only the end of this object can still release.
-        self._last_chance = weakref.finalize(self, _abandon, self._run, self._granted)
-        self._last_chance.atexit = False
+        self._wait_for_lease: list[Lease | None] = []
+        # If an interrupt arrives before the first instruction of ``__exit__``, this finalizer still releases the lease.
+        self._finalizer = weakref.finalize(self, _abandon, self._run, self._wait_for_lease)
+        self._finalizer.atexit = False
 
     def __enter__(self) -> L:
-        if self._granted:
+        if self._wait_for_lease:
             raise UsageError(f"leading({self._run.name!r}) was entered twice", "call leading(name) for each with block")
         try:
             acquire = self._elector._attempt(self._run.name)
-            self._granted.extend(map(acquire, (self._run.name,)))
-            lease: Any = self._granted[0]
+            self._wait_for_lease.extend(map(acquire, (self._run.name,)))
+            lease: Any = self._wait_for_lease[0]
             if lease is not None:
                 self._run.granted(lease)
                 if not self._run.may_begin():
@@ -189,9 +197,9 @@ class Leading(Generic[L]):
             entered: L = lease
             return entered
         except BaseException as error:
-            if not self._granted:
-                self._run.unanswered(error)
-            _release(self._run, self._granted)
+            if not self._wait_for_lease:
+                self._run.acquire_failed(error)
+            _release(self._run, self._wait_for_lease)
             raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -200,24 +208,24 @@ class Leading(Generic[L]):
                 self._run.completed(None)
             else:
                 self._run.failed(error)
-            _release(self._run, self._granted)
+            _release(self._run, self._wait_for_lease)
         finally:
-            _release(self._run, self._granted)
-        self._last_chance.detach()
+            _release(self._run, self._wait_for_lease)
+        self._finalizer.detach()
         if error is None:
             self._run.value()
 
 
 def _abandon(run: ElectorRun[None], granted: list[Lease | None]) -> None:
-    """The block was left without ``__exit__``."""
+    """Release the lease of a ``with`` block whose ``__exit__`` never ran."""
     lease = granted[0] if granted else None
     if lease is not None and not run.released:
         context.remove(lease)
-        lease.release_soon(run.outcome())
+        lease._release_soon(run.outcome())
 
 
 def _release(run: ElectorRun[T], granted: list[Lease | None]) -> None:
-    """Release what was granted, once. Called twice in a row: the second call makes up for an interrupt of the first."""
+    """Release the lease if there is one. This is idempotent, so callers repeat it in case it gets interrupted."""
     lease = granted[0] if granted else None
     if lease is None or run.released:
         return
@@ -227,10 +235,10 @@ def _release(run: ElectorRun[T], granted: list[Lease | None]) -> None:
     context.remove(lease)
     try:
         if on_io_thread():
-            lease.release_soon(outcome)
+            lease._release_soon(outcome)
         else:
             lease.release(outcome)
     except CoordinationError as error:
-        # The work is done, and the caller gets its result. The lease will expire.
+        # The work is already done, so return its result anyway and let the lease expire.
         log.warning("release.unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)
     run.released = True

@@ -1,7 +1,7 @@
-"""Which callables an elector takes: a blocking elector takes no coroutine functions, an asyncio elector nothing else.
+"""Checks that blocking electors get plain functions and asyncio electors get coroutine functions.
 
-A mistake would run work without its lease. A coroutine that a blocking elector returned would run after the release, and a plain
-function would block the event loop. So a wrong callable is refused, if possible before anything is acquired.
+A coroutine returned to a blocking elector would run after the lease was released, and a plain function passed to an
+asyncio elector would block the event loop. Such actions are rejected, if possible before the lease is acquired.
 """
 
 from __future__ import annotations
@@ -18,38 +18,39 @@ from tenure.core.errors import UsageError
 
 _LAZY = "its body would run later, without the lease"
 _LATER = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
-# Types of values that are no unfinished work, whatever they contain.
+# Fast path: values of these types are never pending work, unlike coroutines, generators and futures.
 _DONE = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))
 
 
 def check_sync(action: Callable[..., object]) -> None:
-    """Refuse a callable whose work is not done when it returns.
+    """Check that an action finishes its work before it returns.
 
     Raises:
-        UsageError: not callable, a coroutine function, or a generator function. Nothing was acquired.
+        UsageError: the action is not callable, or is a coroutine function or a generator function.
     """
     if _flags(action) == 0:
         return
     target = _innermost(action)
     if inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(_call_method(target)):
-        raise UsageError(f"{_shown(action)} is a coroutine function", "use AsyncLeaderElector for it")
+        raise UsageError(f"{_shown(action)} is a coroutine function", "use AsyncLeaderElector instead")
     _check_not_lazy(action, target)
 
 
 def check_async(action: Callable[..., object]) -> None:
-    """Refuse a callable that an asyncio elector cannot await.
+    """Check that an asyncio elector can await an action.
 
-    A ``def`` function is refused, since you can write it as ``async def``. A lambda or another object is judged by what it returns.
+    A plain ``def`` function is rejected immediately. Lambdas and other callables are accepted here, and their return
+    value is checked later.
 
     Raises:
-        UsageError: not callable, a plain function, or a generator function. Nothing was acquired.
+        UsageError: the action is not callable, or is a plain function or a generator function.
     """
     if _flags(action) == inspect.CO_COROUTINE:
         return
     target = _innermost(action)
     _check_not_lazy(action, target)
     plain = inspect.isfunction(target) or inspect.ismethod(target)
-    # A wrapper of a coroutine function returns that function's coroutines.
+    # Accept a plain wrapper around a coroutine function, because it returns that function's coroutine.
     named = any(map(inspect.iscoroutinefunction, (target, _innermost(inspect.unwrap(target)))))
     if plain and target.__name__ != "<lambda>" and not named:
         raise UsageError(
@@ -59,11 +60,11 @@ def check_async(action: Callable[..., object]) -> None:
 
 
 def check_returned(action: Callable[..., object], value: object) -> UsageError | None:
-    """Return an error if a plain function returned work that has not run yet. That work is cancelled, if possible."""
+    """If an action returned pending work such as a coroutine, try to cancel that work and return an error."""
     if type(value) in _DONE:
         return None
     if inspect.iscoroutine(value):
-        kind, hint = "a coroutine", "it was closed before it ran; use AsyncLeaderElector for it"
+        kind, hint = "a coroutine", "it was closed before it ran; use AsyncLeaderElector for coroutines"
     elif inspect.isgenerator(value):
         kind, hint = "a generator", f"it was closed before it ran: {_LAZY}"
     elif inspect.isasyncgen(value):
@@ -71,39 +72,39 @@ def check_returned(action: Callable[..., object], value: object) -> UsageError |
     elif isinstance(value, (concurrent.futures.Future, asyncio.Future)):
         kind, hint = (
             "a future",
-            "its work would go on without the lease, so it was cancelled; return when the work is done",
+            "it was cancelled so that it would not run without the lease; wait for the result before returning",
         )
     elif inspect.isawaitable(value):
-        kind, hint = "an awaitable", "use AsyncLeaderElector for it"
+        kind, hint = "an awaitable", "use AsyncLeaderElector instead"
     else:
         return None
-    _call_off(value)
+    _cancel_work(value)
     return UsageError(f"{_shown(action)} returned {kind} to a LeaderElector, and the lease was released", hint)
 
 
 def not_a_future(action: Callable[..., object], value: object) -> UsageError:
-    """Return the error for an action of a future elector that returned no future. Work that has not run yet is cancelled."""
-    _call_off(value)
+    """Return the error for a future elector's action that did not return a future, and cancel any pending work."""
+    _cancel_work(value)
     return UsageError(
-        f"{_shown(action)} returned {type(value).__name__} to a FutureLeaderElector, not a concurrent.futures.Future; it ran once",
-        "return the future of the work, or use ThreadLeaderElector for a function whose work is done when it returns",
+        f"{_shown(action)} was called and returned {type(value).__name__}, "
+        "but FutureLeaderElector expects a concurrent.futures.Future",
+        "return a future, or use ThreadLeaderElector for a function that finishes its work before it returns",
     )
 
 
 def not_awaitable(action: Callable[..., object], value: object) -> UsageError:
-    """Return the error for an action of an asyncio elector that returned nothing to await. Work that has not run yet is
-    cancelled."""
-    _call_off(value)
+    """Return the error for an asyncio action that did not return an awaitable, and cancel any pending work."""
+    _cancel_work(value)
     return UsageError(
-        f"{_shown(action)} returned {type(value).__name__} to an AsyncLeaderElector, which cannot await it; it ran once",
+        f"{_shown(action)} was called and returned {type(value).__name__}, but AsyncLeaderElector expects an awaitable",
         "write it as async def, or use LeaderElector for a plain function",
     )
 
 
 def _flags(action: Any) -> int | None:
-    """Return the kind of an ordinary function or method, as nearly all actions are. None: it takes ``inspect`` to tell."""
+    """Return the coroutine and generator flags of an ordinary function, or None if ``inspect`` is needed."""
     function = action.__func__ if type(action) is MethodType else action
-    # An attribute may mark a function as something else.
+    # Skip functions with attributes, because decorators use those to mark coroutine functions and wrappers.
     return function.__code__.co_flags & _LATER if type(function) is FunctionType and not function.__dict__ else None
 
 
@@ -126,7 +127,7 @@ def _check_not_lazy(action: Any, target: Any) -> None:
         hint = "pass the function itself and its arguments after it: run_if_leader(name, function, argument)"
         if inspect.iscoroutine(target):
             target.close()
-        raise UsageError(f"the action is {type(target).__name__}, not a callable", hint)
+        raise UsageError(f"the action must be callable, got {type(target).__name__}", hint)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise UsageError(
             f"{_shown(action)} is a generator function",
@@ -134,7 +135,7 @@ def _check_not_lazy(action: Any, target: Any) -> None:
         )
 
 
-def _call_off(value: object) -> None:
+def _cancel_work(value: object) -> None:
     if inspect.iscoroutine(value) or inspect.isgenerator(value):
         value.close()
     elif isinstance(value, concurrent.futures.Future):

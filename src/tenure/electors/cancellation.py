@@ -1,8 +1,8 @@
-"""Waiting for work in tasks, without mixing up the caller's cancellation and the elector's own.
+"""Runs asyncio actions while keeping two kinds of cancellation apart: the caller's, and the one after a lost lease.
 
-An action is a child task. The caller's cancellation arrives in the parent, which awaits the elector. The elector's own, after a lost
-lease, goes to the child. So the two stay apart on every Python. The body of an ``async with`` has no task of its own: there the elector
-cancels the caller's task and takes the cancellation back at the end, as ``asyncio.timeout`` does.
+An action runs in a child task. The caller's cancellation arrives in the parent task, while the elector cancels only the
+child, so the two can be distinguished on every Python version. The body of an ``async with`` block has no task of its
+own, so there the elector cancels the caller's task and uncancels it on exit, as ``asyncio.timeout`` does.
 """
 
 from __future__ import annotations
@@ -26,39 +26,40 @@ Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 log = logging.getLogger(__name__)
 
 _LOST = "the lease was lost"
-# The waits in this module raise no errors of their own, but a signal handler may raise any of these while a task takes a step.
-_GIVING_UP = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, Exception)
+# The waits in this module never fail on their own, but a signal handler can raise any of these inside a task.
+_INTERRUPTIONS = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, Exception)
 
 
 async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: bool) -> None:
-    """Acquire, work, release, in this order, for every form that does not run in its caller's thread.
+    """Acquire the lease, run the work in a child task, and release the lease.
 
     Args:
-        acquire: returns the lease, or None.
-        work: makes the child's coroutine. It asks ``run.may_begin`` first, and reports the end of the work to ``run``.
-        cancels: cancel the work once if the lease is lost.
+        acquire: returns the lease, or None if it was not granted.
+        work: creates the child's coroutine, which must check ``run.may_begin`` first and report its result to ``run``.
+        cancels: whether to cancel the work if the lease is lost.
 
     Raises:
-        CoordinationError: the acquisition failed.
-        BaseException: the caller was cancelled while it waited for the name. A later cancellation is kept in ``run.given_up``.
+        CoordinationError: acquiring the lease failed.
+        BaseException: the caller was cancelled while waiting for the lease. A later cancellation is stored in
+            ``run.given_up`` instead.
     """
     try:
         lease = await acquire(run.name)
     except BaseException as error:
-        run.unanswered(error)
+        run.acquire_failed(error)
         raise
     if lease is None:
         run.skipped()
         return
-    # No ``await`` between the grant and the ``try``, so no cancellation comes between them.
+    # There must be no ``await`` between acquiring the lease and this ``try``, or a cancellation could leak the lease.
     try:
         try:
             run.granted(lease)
             await _work(run, lease, work, cancels)
         finally:
-            await give_back(run, lease)
+            await release_and_wait(run, lease)
     except BaseException:
-        give_back_soon(run, lease)
+        release_in_background(run, lease)
         raise
 
 
@@ -70,37 +71,39 @@ async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bo
         context.remove(lease)
     keep_private(task)
     try:
-        await attend(run, lease, task, cancels=cancels)
+        await wait_for_work(run, lease, task, cancels=cancels)
     except BaseException as error:
-        # A signal handler may also raise between two waits. Work that has not begun never will, once the lease is released.
+        # A signal handler can also raise between two waits. Work that has not started needs no cleanup, because it
+        # cannot start once the lease is released.
         if isinstance(error, GeneratorExit) or (run.begun and not task.done()):
-            _leave(run, lease, task)
+            _detach(run, lease, task)
         raise
 
 
 async def find_holder(run: ElectorRun[Any], aio: AsyncCoordinator) -> None:
-    """Ask who holds the name of a skipped run."""
+    """Look up the current holder of the lease for a skipped run."""
     try:
         run.holder = holder_of(await aio.state(run.name, timeout=HOLDER_TIMEOUT_S))
     except CoordinationError as error:
-        # The run was skipped anyway. The holder is only shown to people.
+        # The holder is only informational, so a failed lookup should not turn a skipped run into an error.
         log.debug("holder.unknown name=%s error=%s", run.name, error)
 
 
 def keep_private(task: asyncio.Task[Any]) -> None:
     """Hide a child task from ``asyncio.all_tasks``.
 
-    ``asyncio.run`` cancels all tasks at its end. The parent passes that on. A child that is cancelled by both would be cancelled a
-    second time, in its clean-up.
+    ``asyncio.run`` cancels all tasks when it exits, and the parent forwards its own cancellation to the child. A
+    visible child would therefore be cancelled a second time, in the middle of its cleanup.
     """
     asyncio.tasks._unregister_task(task)
 
 
 class _Cancellations:
-    """Tells a new cancellation from a repeated one.
+    """Distinguishes a new cancellation from a repeated one.
 
-    A cancel scope of anyio (so of Starlette and FastAPI, too) cancels its task in every turn of the loop until the task leaves the
-    scope. The message is always the same. If each were passed on, the work's clean-up would be cut off at its first ``await``.
+    An anyio cancel scope, as used by Starlette and FastAPI, cancels its task on every loop iteration until the task
+    leaves the scope, always with the same message. Forwarding each of these would abort the work's cleanup at its first
+    ``await``.
     """
 
     def __init__(self) -> None:
@@ -111,13 +114,14 @@ class _Cancellations:
         if message in self._seen:
             return False
         if "cancel scope" in message:
-            # Other messages may come twice and mean it: the work may have swallowed the first cancellation.
+            # Only deduplicate anyio's messages. Other repeats may be deliberate, if the work swallowed the first
+            # cancellation.
             self._seen.add(message)
         return True
 
 
 def _end_of(future: asyncio.Future[Any]) -> asyncio.Future[None]:
-    """Like ``asyncio.wait`` for one future, in fewer steps: awaiting this neither cancels ``future`` nor raises its error."""
+    """A cheaper ``asyncio.wait`` for one future, which neither cancels that future nor raises its error."""
     ended: asyncio.Future[None] = future.get_loop().create_future()
 
     def wake(_: object) -> None:
@@ -125,36 +129,37 @@ def _end_of(future: asyncio.Future[Any]) -> asyncio.Future[None]:
             ended.set_result(None)
 
     future.add_done_callback(wake)
-    # A caller may be cancelled in every turn of the loop.
+    # Remove the callback again, or they would pile up when the caller is cancelled on every loop iteration.
     ended.add_done_callback(lambda _: future.remove_done_callback(wake))
     return ended
 
 
 async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
-    """Wait until a child task has ended, and pass the caller's cancellation on to it.
+    """Wait for a child task to finish, forwarding any cancellation to it.
 
     Returns:
-        The caller's first cancellation, for the caller to raise; None without one.
+        The first cancellation, which the caller must re-raise, or None.
     """
     given_up: BaseException | None = None
     cancellations = _Cancellations()
     while not task.done():
         try:
             await _end_of(task)
-        except _GIVING_UP as error:
+        except _INTERRUPTIONS as error:
             given_up = given_up or error
             if cancellations.is_new(error):
                 task.cancel()
     return given_up
 
 
-async def attend(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None], *, cancels: bool) -> None:
-    """Wait until the work has ended, and report how.
+async def wait_for_work(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None], *, cancels: bool) -> None:
+    """Wait for the work to finish, and record its exception in ``run`` if it failed.
 
-    The caller's cancellation is passed on to the work and kept in ``run.given_up``. It does not end the wait (rules 4 and 5).
+    If the caller is cancelled, the cancellation is forwarded to the work and stored in ``run.given_up``, and the wait
+    continues so that the lease is not released while the work is running.
 
     Args:
-        cancels: cancel the work once if the lease is lost.
+        cancels: whether to cancel the work if the lease is lost.
     """
     loss: LossFuture | None = None
     started = False
@@ -163,21 +168,21 @@ async def attend(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[Non
         while not task.done():
             try:
                 if not started:
-                    # Quick work ends in its first step. Only longer work needs a watch over its lease.
+                    # Yield once first, because short work finishes immediately and then its lease need not be watched.
                     started = True
                     await asyncio.sleep(0)
                     continue
                 loss = loss or LossFuture(lease)
                 waited_for = {task} if loss.future.done() else {task, loss.future}
                 await asyncio.wait(waited_for, return_when=asyncio.FIRST_COMPLETED)
-            except _GIVING_UP as error:
+            except _INTERRUPTIONS as error:
                 run.gave_up(error)
                 if cancellations.is_new(error):
                     task.cancel()
                 continue
             if cancels and loss is not None and loss.future.done() and not task.done() and not run.cancelled_on_loss:
                 run.cancelled_on_loss = True
-                # Before the log line: log handlers may be slow.
+                # Cancel before logging, because log handlers may be slow.
                 task.cancel(_LOST)
                 log.warning("run.cancelled name=%s token=%d reason=%s", run.name, lease.token, lease.lost.reason)
     finally:
@@ -189,45 +194,45 @@ async def attend(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[Non
         run.failed(error)
 
 
-async def give_back(run: ElectorRun[Any], lease: AsyncLease) -> None:
-    """Release once, and wait for it. A cancellation meanwhile is kept in ``run.given_up`` and raised later (rule 5)."""
+async def release_and_wait(run: ElectorRun[Any], lease: AsyncLease) -> None:
+    """Release the lease and wait for the result. A cancellation during the wait is stored in ``run.given_up``."""
     if run.released:
         return
     try:
-        # From here on the release continues even if nobody waits for it.
-        future = lease.begin_release(run.outcome())
+        # Once started, the release continues even if this task stops waiting for it.
+        future = lease._begin_release(run.outcome())
         run.released = True
         while not future.done():
             try:
                 await _end_of(future)
-            except _GIVING_UP as error:
+            except _INTERRUPTIONS as error:
                 run.gave_up(error)
         future.result()
     except CoordinationError as error:
-        # The work is done, and the caller gets its result. The lease will expire.
+        # The work is already done, so return its result anyway and let the lease expire.
         log.warning("release.unconfirmed name=%s token=%d error=%s", run.name, lease.token, error)
 
 
-def give_back_soon(run: ElectorRun[Any], lease: AsyncLease) -> None:
-    """Release without waiting, unless that has begun: the coroutine is being closed, or a signal handler has raised."""
+def release_in_background(run: ElectorRun[Any], lease: AsyncLease) -> None:
+    """Release the lease in the background, for when the coroutine is being closed or was interrupted by a signal."""
     if not run.released:
         release_all_soon((lease,), run.outcome())
         run.released = True
 
 
-def _leave(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
-    """The caller cannot wait, because it is being closed or was interrupted: cancel the work, and release when it has ended."""
+def _detach(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None]) -> None:
+    """Cancel the work and release the lease once it finishes, for a caller that can no longer wait."""
     run.released = True
     if task.get_loop().is_closed():
-        # The work will never take another step.
-        lease.release_soon(run.outcome())
+        # The loop is closed, so the work can never run again and it is safe to release now.
+        lease._release_soon(run.outcome())
         return
-    task.add_done_callback(lambda _: lease.release_soon(run.outcome()))
+    task.add_done_callback(lambda _: lease._release_soon(run.outcome()))
     task.cancel()
 
 
 class LossFuture:
-    """A future of this event loop that is done when the lease is lost."""
+    """Wraps a future on the current event loop that resolves when the lease is lost."""
 
     def __init__(self, lease: AsyncLease) -> None:
         loop = asyncio.get_running_loop()
@@ -240,12 +245,12 @@ class LossFuture:
 
 
 class BodyCancel:
-    """Cancels the task of an ``async with`` body if the lease is lost, and tells afterwards whose cancellation ended the body."""
+    """Cancels the task running an ``async with`` body if the lease is lost, and later recognizes that cancellation."""
 
     def __init__(self, run: ElectorRun[Any]) -> None:
         task = asyncio.current_task()
         if task is None:
-            raise RuntimeError("async with needs a task to run in")
+            raise RuntimeError("async with leading(...) must be used inside an asyncio task")
         self._run = run
         self._task = task
         self._over = False
@@ -257,11 +262,12 @@ class BodyCancel:
     def arm(self, lease: AsyncLease) -> None:
         loop = asyncio.get_running_loop()
         self._disarm = lease.lost.on_set(lambda: call_loop(loop, lambda: self._cancel(lease)))
-        # If ``__aexit__`` never runs, the callback would keep the lease reachable, and ``lease.handle_dropped`` would not be logged.
+        # Also disarm when the task ends. Otherwise, if ``__aexit__`` never runs, the callback would keep the lease
+        # alive and suppress the ``lease.handle_dropped`` warning.
         self._task.add_done_callback(self.disarm)
 
     def _cancel(self, lease: AsyncLease) -> None:
-        # The loop runs this callback, so the task waits at an ``await`` of the body, or has left it.
+        # This runs on the loop, so the task is either suspended inside the body or has already left it.
         if not self._over and not self._run.cancelled_on_loss:
             self._run.cancelled_on_loss = True
             self._task.cancel(_LOST)
@@ -275,7 +281,7 @@ class BodyCancel:
             disarm()
 
     def ended(self, error: BaseException | None) -> bool:
-        """The body has ended with ``error``. Return True if this object's cancellation ended it, and no other."""
+        """Return True if the body ended with ``error`` solely because this object cancelled it."""
         self.disarm()
         if not self._run.cancelled_on_loss:
             return False
@@ -291,4 +297,4 @@ def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) -> None
     try:
         loop.call_soon_threadsafe(work)
     except RuntimeError:
-        log.debug("loop.closed: nobody is left to notify")
+        log.debug("loop.closed: the event loop is closed, so the callback was dropped")

@@ -1,7 +1,7 @@
-"""The leases that the running code works under.
+"""Tracks the leases of the currently running code in a context variable.
 
-Child tasks see the leases of their parent. A thread sees them only if you copy the context into it. A lease in the context may be
-lost by now: ask the lease itself.
+Child tasks inherit the leases of their parent, but a new thread only does if you copy the context into it. A lease
+stays in the context after it is lost, so check the lease itself before relying on it.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ AnyLease = Lease | AsyncLease
 
 @dataclass(frozen=True, eq=False)
 class NoLease:
-    """Takes the place of a lease while code runs without one, because ``failure_mode="run_anyway"`` let it run in an outage."""
+    """A placeholder for the lease while ``failure_mode="run_anyway"`` runs code without one during an outage."""
 
     name: str
 
 
-# The innermost lease is the last. A tuple, so that a child's change does not show in its parent.
+# A stack with the innermost lease last. It is immutable, so that a child task's changes do not affect its parent.
 leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
 
 
 def current_lease(name: str | None = None) -> AnyLease | None:
-    """Return the lease that this code runs under.
+    """Return the lease under which the calling code runs.
 
     Args:
-        name: the stored name of the lease (a tenant's begins with ``tenant:``); None for the innermost lease.
+        name: the lease name, including any tenant prefix. Defaults to the innermost lease.
 
     Returns:
-        The lease, which may be lost by now. None outside of an elector's action, and in a run without a lease.
+        The lease, which may have been lost in the meantime, or None if the code is not running under a lease.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -47,7 +47,7 @@ def current_lease(name: str | None = None) -> AnyLease | None:
 
 
 def runs_unled(name: str | None = None) -> bool:
-    """Return True if this code runs without a lease, because ``failure_mode="run_anyway"`` let it run in an outage.
+    """Return True if ``failure_mode="run_anyway"`` is running the calling code without a lease during an outage.
 
     Args:
         name: as in ``current_lease``.
@@ -63,17 +63,17 @@ def _innermost(name: str | None) -> AnyLease | NoLease | None:
 
 
 def assert_leader(name: str | None = None, *, verify: bool = False) -> AnyLease:
-    """Return the lease that this code runs under, or raise if there is none or it is lost.
+    """Return the lease under which the calling code runs, or raise if there is none or it has been lost.
 
     Args:
         name: as in ``current_lease``.
-        verify: ask the raft group as well. This costs a round trip, and holds for a moment between call and return. Blocking code
-            only: asyncio actions await ``tenure.aio.assert_leader``.
+        verify: also confirm the lease with the backend, which costs a round trip. In asyncio code, await
+            ``tenure.aio.assert_leader`` instead.
 
     Raises:
-        NotLeaderError: no lease on ``name``, or it is lost.
-        Unavailable: with ``verify``: no raft leader with a majority answered in time.
-        UsageError: with ``verify``: called in an asyncio action.
+        NotLeaderError: the code has no lease on ``name``, or the lease has been lost.
+        Unavailable: ``verify`` is set and the backend did not respond in time.
+        UsageError: ``verify`` is set in an asyncio action.
     """
     lease = _required(name)
     try:
@@ -86,7 +86,7 @@ def assert_leader(name: str | None = None, *, verify: bool = False) -> AnyLease:
 
 
 async def assert_leader_async(name: str | None = None, *, verify: bool = False) -> AnyLease:
-    """Return the lease that this asyncio action runs under, or raise: ``tenure.assert_leader`` to await."""
+    """The asyncio version of ``tenure.assert_leader``."""
     lease = _required(name)
     try:
         lease.check()
@@ -101,7 +101,8 @@ def _required(name: str | None) -> AnyLease:
     lease = _innermost(name)
     if isinstance(lease, NoLease):
         raise NotLeaderError(
-            f"this code runs without a lease on {lease.name!r}: the cluster was unavailable, and failure_mode let it run anyway",
+            f"this code is running without a lease on {lease.name!r}, "
+            'because the backend was unavailable and failure_mode is "run_anyway"',
             'use failure_mode "raise" or "skip" for code that needs a lease',
         )
     if lease is None:
@@ -111,16 +112,16 @@ def _required(name: str | None) -> AnyLease:
 
 
 def for_blocking(lease: AnyLease, instead: str) -> Lease:
-    """Return the lease if blocking code may wait for it. Raises UsageError in an asyncio action."""
+    """Return the lease if it is a blocking one. Otherwise raise a UsageError that recommends ``instead``."""
     if not isinstance(lease, Lease):
-        raise UsageError(f"{lease.name!r} is led by an asyncio action", f"await {instead} there")
+        raise UsageError(f"the lease on {lease.name!r} is held by asyncio code", f"await {instead} instead")
     return lease
 
 
 def for_tasks(lease: AnyLease, instead: str) -> AsyncLease:
-    """Return the lease if a task may await it. Raises UsageError in blocking code."""
+    """Return the lease if it is an asyncio one. Otherwise raise a UsageError that recommends ``instead``."""
     if not isinstance(lease, AsyncLease):
-        raise UsageError(f"{lease.name!r} is led by blocking code", f"use {instead} there")
+        raise UsageError(f"the lease on {lease.name!r} is held by blocking code", f"use {instead} instead")
     return lease
 
 
@@ -130,36 +131,36 @@ def push(lease: AnyLease | NoLease) -> None:
 
 
 def remove(lease: AnyLease | NoLease) -> None:
-    """Undo ``push``. Not by a reset token: a generator may be closed in another context than the one it began in."""
+    """Undo ``push``. ``ContextVar.reset`` would fail here, because a generator can be closed in a different context."""
     leases.set(tuple([other for other in leases.get() if other is not lease]))
 
 
 def under_blocking_lease(lease: AsyncLease) -> Context:
-    """Return the context for code in a thread that works under ``lease``. Call it in the child task of the run."""
+    """Return a context that holds the blocking handle of ``lease``, for a worker thread. Call it in the run's task."""
     remove(lease)
-    push(lease.for_threads())
+    push(lease._for_threads())
     return copy_context()
 
 
 def extend_lease(lease_time: Seconds, name: str | None = None) -> ExtendOutcome:
-    """Extend the lease that this code runs under to ``lease_time`` from now. A longer remaining time stays.
+    """Extend the current lease so that it lasts at least ``lease_time`` from now.
 
-    Blocking code only: asyncio actions await ``tenure.aio.extend_lease``.
+    In asyncio code, await ``tenure.aio.extend_lease`` instead.
 
     Args:
         lease_time: seconds, 0.1 to 7 days.
         name: as in ``current_lease``.
 
     Returns:
-        ``Extended``, ``NotHeld`` or ``Unknown``, as ``Lease.extend``.
+        ``Extended``, ``NotHeld`` or ``Unknown``. See ``Lease.extend``.
 
     Raises:
-        NotLeaderError: no lease on ``name``, or it is lost.
-        UsageError: a bad ``lease_time``, or called in an asyncio action.
+        NotLeaderError: the code has no lease on ``name``, or the lease has been lost.
+        UsageError: ``lease_time`` is invalid, or the function was called in an asyncio action.
     """
     return for_blocking(assert_leader(name), "tenure.aio.extend_lease").extend(lease_time)
 
 
 async def extend_lease_async(lease_time: Seconds, name: str | None = None) -> ExtendOutcome:
-    """Extend the lease that this asyncio action runs under: ``tenure.electors.extend_lease`` to await."""
+    """The asyncio version of ``tenure.electors.extend_lease``."""
     return await for_tasks(await assert_leader_async(name), "tenure.electors.extend_lease").extend(lease_time)

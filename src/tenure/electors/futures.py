@@ -1,4 +1,4 @@
-"""Future electors: the action starts work and returns its future, and the lease is held until that future is done."""
+"""Future electors, whose action starts some work and returns a future. The lease is held until that future is done."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from tenure.core.lease import AsyncLease
-from tenure.core.runtime.forks import ending_children
+from tenure.core.runtime.forks import exit_forked_child
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors.background import background
 from tenure.electors.base import BlockingGroupState
@@ -30,11 +30,11 @@ R = TypeVar("R")
 
 
 class BackgroundMixin(LeadingMixin):
-    """The part of the future and the thread electors that starts a run and returns its future."""
+    """Shared code of the future and thread electors, which start a run in the background and return a future."""
 
     async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
-        """Run the action if the run may begin, wait for its end whatever happens, and report it. Called in a child task."""
-        raise AssertionError("a form without work")
+        """Run the action in the run's child task, wait for it even if cancelled, and record its result in ``run``."""
+        raise AssertionError("subclasses must implement _work")
 
     def _begin(
         self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False
@@ -42,8 +42,8 @@ class BackgroundMixin(LeadingMixin):
         """Start a run in a copy of the caller's context.
 
         Args:
-            ending: makes the future's value: ``ElectorRun.value`` or ``ElectorRun.result``.
-            holder: find out who holds a name that was not granted.
+            ending: computes the future's result, either ``ElectorRun.value`` or ``ElectorRun.result``.
+            holder: whether to look up the current holder if the lease is not acquired.
         """
         run: ElectorRun[T] = self._new_run(name)
         acquire = partial(self._aio.acquire, **self._request())
@@ -66,12 +66,14 @@ class BackgroundMixin(LeadingMixin):
 
 
 class FutureLeaderElector(BackgroundMixin):
-    """Start work only where its name is granted, and hold the name until the work's future is done. Never blocks its caller.
+    """Starts work if this process acquires the lease, and holds the lease until the work's future is done.
 
-    Threads may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
+    ``run_if_leader`` never blocks. An elector can be shared between threads. It is not reentrant: a nested call for the
+    same name competes with the outer one.
 
-    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the work's future is
-    cancelled. Work that has begun may go on anyway. The result is ``LeaseLost`` in both cases.
+    The arguments are those of ``LeaderElector``. ``on_lost`` defaults to ``"cancel"``, which cancels the work's future
+    if the lease is lost, although work that has already started may keep running. Either way, the result is
+    ``LeaseLost``.
 
     >>> import tenure
     >>> from concurrent.futures import ThreadPoolExecutor
@@ -86,21 +88,23 @@ class FutureLeaderElector(BackgroundMixin):
     def run_if_leader(
         self, name: str, action: Callable[P, Future[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Future[T | None]:
-        """Call ``action(*args, **kwargs)`` on a thread if you are granted ``name`` within ``wait_time``. Returns at once.
+        """Acquire the lease on ``name`` in the background, and then call ``action(*args, **kwargs)`` on a thread.
 
-        The lease is held until the action's own future is done. The returned future is done after the release. If you cancel it
-        while it waits, the wait ends. If the work has begun, its future is cancelled, and the lease is held until the work has ended.
+        The lease is held until the action's future is done, and the returned future completes after the release.
+        Cancelling the returned future stops the wait for the lease. If the work has already started, the action's
+        future is cancelled, and the lease is held until the work ends.
 
         Args:
-            name: the name to lead.
-            action: a function that starts work and returns its ``concurrent.futures.Future``. It sees your context variables.
+            name: the lease name.
+            action: a function that starts work and returns a ``concurrent.futures.Future``. It runs with a copy of your
+                context variables.
 
         Returns:
-            A future of the work's value, or of None if the name was not granted. Its errors are those of
-            ``LeaderElector.run_if_leader``.
+            A future for the work's result, which is None if the lease was not acquired within ``wait_time``. The future
+            raises the same errors as ``LeaderElector.run_if_leader``.
 
         Raises:
-            UsageError: a bad name or action. Nothing was started.
+            UsageError: the name or the action is invalid. Nothing was started.
         """
         check_sync(action)
         return self._begin(name, partial(action, *args, **kwargs), ElectorRun[T].value)
@@ -108,7 +112,7 @@ class FutureLeaderElector(BackgroundMixin):
     def run_if_leader_result(
         self, name: str, action: Callable[P, Future[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Future[RunResult[T]]:
-        """Do the same as ``run_if_leader``, with a future of ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
+        """Like ``run_if_leader``, but the future yields ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
         check_sync(action)
         return self._begin(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
@@ -120,7 +124,7 @@ class FutureLeaderElector(BackgroundMixin):
             if not run.may_begin():
                 return
             try:
-                with ending_children():
+                with exit_forked_child():
                     started = within.run(call)
                 if isinstance(started, Future):
                     inner.append(started)
@@ -135,7 +139,7 @@ class FutureLeaderElector(BackgroundMixin):
 
 
 async def _follow(run: ElectorRun[Any], inner: Future[Any], *, cancelled: bool) -> None:
-    """Wait until the work's future is done. A cancellation of this task cancels that future, and the wait goes on."""
+    """Wait until the work's future is done. If this task is cancelled, cancel that future and keep waiting."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
     inner.add_done_callback(lambda _: call_loop(loop, lambda: done.set_result(None)))
@@ -157,10 +161,10 @@ async def _follow(run: ElectorRun[Any], inner: Future[Any], *, cancelled: bool) 
 
 def _cancel(inner: Future[Any]) -> None:
     try:
-        # On a thread, since it runs the callbacks of that future.
+        # Cancel on a worker thread, because cancelling runs the future's callbacks, which may block.
         background().workers.submit(inner.cancel)
     except RuntimeError:
-        # The system has no thread left.
+        # No thread could be started, so cancel here instead.
         try:
             inner.cancel()
         except BaseException:
@@ -168,4 +172,4 @@ def _cancel(inner: Future[Any]) -> None:
 
 
 class FutureLeaderGroupElector(BlockingGroupState, FutureLeaderElector):
-    """``FutureLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""
+    """A ``FutureLeaderElector`` for several concurrent leaders (two by default), with a ``group_state`` method."""

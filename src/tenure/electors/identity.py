@@ -1,7 +1,8 @@
-"""Make a ``node_id``: the text that people see as the holder of a name.
+"""Helpers for building a ``node_id``, the display name of a lease holder.
 
-The default is ``hostname:pid``. Give ``ElectionOptions(node_id=…)`` a text, or a function that returns one, such as ``random()``
-and ``composed()`` make. It is called at every attempt. A node id never decides who owns a lease.
+The default is ``hostname:pid``. ``ElectionOptions(node_id=…)`` accepts a string, or a function that is called on every
+attempt, such as those that ``random()`` and ``composed()`` return. A node id is only a label, and never determines who
+owns a lease.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _RANDOM_BYTES = 8
 
 
 def host_and_pid() -> str:
-    """Return ``hostname:pid`` of this process: the default node id.
+    """Return the default node id of this process, ``hostname:pid``.
 
     >>> host_and_pid().count(":")
     1
@@ -26,8 +27,9 @@ def host_and_pid() -> str:
 
 
 def random() -> Callable[[], str]:
-    """Draw 16 random hexadecimal digits, and return a function that returns them. Each elector can get a node id of its own this
-    way.
+    """Generate 16 random hexadecimal digits, and return a function that always returns them.
+
+    Use this to give each elector its own node id.
 
     >>> node_id = random()
     >>> len(node_id()), node_id() == node_id(), node_id() == random()()
@@ -38,19 +40,21 @@ def random() -> Callable[[], str]:
 
 
 def composed(*parts: str | Callable[[], str], separator: str = "/") -> Callable[[], str]:
-    """Return a function that joins its parts. Each part is a text, or a function that returns one.
+    """Return a function that joins ``parts`` into a node id. Each part is a string, or a function that returns one.
 
     Raises:
-        UsageError: no parts, or a part that is neither.
+        UsageError: there are no parts, or a part is neither a string nor callable.
 
     >>> composed("eu", "billing", lambda: "worker-7")()
     'eu/billing/worker-7'
     """
     if not parts:
-        raise UsageError("composed() has no parts", "give texts or functions, such as identity.host_and_pid")
+        raise UsageError(
+            "composed() needs at least one part", "pass strings or functions, such as identity.host_and_pid"
+        )
     for part in parts:
         if not isinstance(part, str) and not callable(part):
             raise UsageError(
-                f"a part of composed() is {type(part).__name__}", "give texts, or functions that return one"
+                f"composed() got a part of type {type(part).__name__}", "pass strings, or functions that return one"
             )
     return lambda: separator.join(part if isinstance(part, str) else part() for part in parts)

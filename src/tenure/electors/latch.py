@@ -1,4 +1,4 @@
-"""The blocking latch: an ``AsyncLeaderLatch`` on the background event loop, with its callbacks on threads."""
+"""The blocking leader latch: an ``AsyncLeaderLatch`` on the background loop, with callbacks that run on threads."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
-from tenure.core.lease import AsyncLease, Lease, note_end
-from tenure.core.runtime.forks import ending_children, this_process
+from tenure.core.lease import AsyncLease, Lease, mark_if_interrupted
+from tenure.core.runtime.forks import exit_forked_child, this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
@@ -38,31 +38,33 @@ Callback = Callable[[Lease], object]
 
 
 class _Inner(AsyncLeaderLatch):
-    """An asyncio latch on the shared background loop, which ``SystemExit`` would end."""
+    """An asyncio latch that keeps a ``SystemExit`` from a ``node_id`` function from stopping the shared loop."""
 
     def _request(self) -> dict[str, Any]:
         try:
             return super()._request()
         except (SystemExit, KeyboardInterrupt) as error:
-            hint = "let it return a node id, or raise an Exception"
+            hint = "it must return a node id or raise a subclass of Exception"
             raise UsageError(f"your node_id function raised {type(error).__name__}", hint) from error
 
 
 class LeaderLatch(BlockingState):
-    """Lead a name for as long as possible. If leadership is lost, the latch waits for the name again.
+    """Holds leadership for as long as possible, and competes for it again after losing it.
 
-    Use a latch for one name. It always renews its lease. Callbacks run one after the other, on a thread, under the latch's lease.
-    Close the latch, or use it in a ``with``. The exit of the interpreter closes it, too.
+    A latch serves one lease name, and always renews its lease automatically. Callbacks run one at a time on a
+    background thread, and can get the latch's lease from ``current_lease``. Call ``close`` or use the latch as a
+    context manager. It is also closed at interpreter exit.
 
     Args:
-        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or one of ``tenure.aio``.
-        options: ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and ``free_early`` are used.
-            A latch waits without limit. Without options, the lease time is 10 s.
-        on_elected: called with the lease when the latch leads. It may work for as long as ``is_leader`` is true, and ``close``
-            waits for it. Its exceptions are logged and reported to listeners, and the latch keeps leading.
-        on_lost: called with the same lease when the latch leads no more. After ``close`` or a revocation, the name is released when
-            it has returned.
-        listeners, history, metrics: as for electors. Each time of leading is one run.
+        coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
+        options: only ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and
+            ``free_early`` apply, because a latch waits indefinitely. Without options, the lease time is 10 seconds.
+        on_elected: called with the lease when the latch becomes leader. It may keep running while ``is_leader`` is
+            true, and ``close`` waits for it. If it raises, the exception is logged and reported to listeners, and the
+            latch remains leader.
+        on_lost: called with the same lease when leadership ends. After ``close`` or a revocation, the lease is not
+            released until this callback returns.
+        listeners, history, metrics: as for ``LeaderElector``. Each period of leadership is reported as one run.
 
     >>> import tenure
     >>> with tenure.local() as coordinator, tenure.LeaderLatch(coordinator) as latch:
@@ -88,20 +90,20 @@ class LeaderLatch(BlockingState):
         self._inner: AsyncLeaderLatch | None = None
         self._closed = False
         self._started_in: object = None
-        # The thread of the running callback.
+        # The id of the thread that is currently running a callback, or 0.
         self._calling = 0
 
     def for_tenant(self, tenant_id: str) -> LeaderLatch:
-        """Return a latch for one tenant's names. See ``LeaderElector.for_tenant``. Raises UsageError once this latch is started."""
+        """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
         refuse_started(self._inner is not None or self._closed)
         return super().for_tenant(tenant_id)
 
     def start(self, name: str) -> None:
-        """Start the latch in the background, and return at once.
+        """Start competing for ``name`` in the background, and return immediately.
 
         Raises:
-            UsageError: a bad name or node id, or the latch was started or closed before. Nothing was started.
-            Exception: your ``node_id`` function raised it. You can start the latch again.
+            UsageError: the name or node id is invalid, or the latch has already been started or closed.
+            Exception: any exception from your ``node_id`` function. You can call ``start`` again afterwards.
         """
         self._start(name, lambda lease: self._call(self._on_elected, lease))
 
@@ -113,37 +115,37 @@ class LeaderLatch(BlockingState):
             on_elected=elected,
             on_lost=lambda lease: self._call(self._on_lost, lease),
         )
-        # They were checked when this latch was made.
+        # The listeners were already validated by this latch's constructor.
         inner._listeners = self._listeners
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
         home = background()
         try:
             self._started_in, self._inner = this_process(), inner
-            # Another thread may have closed the latch meanwhile, and found nothing to close.
+            # Check again, because a concurrent ``close`` may have run before ``_inner`` was set.
             refuse_started(self._closed)
             home.closers[self] = inner.close
             self._wait(inner.start(name))
         except BaseException:
-            # Your ``node_id`` function raised, or Ctrl-C was pressed. The latch may have started anyway.
+            # The ``node_id`` function raised, or Ctrl-C arrived. The inner latch may have started anyway, so close it.
             self._inner = None
             home.closers.pop(self, None)
-            home.call(inner.begin_close)
+            home.call(inner._begin_close)
             raise
 
     def run(self, name: str, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
-        """Call ``work(*args, **kwargs)`` whenever this latch leads ``name``, until the work has ended by itself. Blocks until then.
+        """Call ``work(*args, **kwargs)`` whenever this latch is the leader for ``name``, and block until it finishes.
 
-        A running function cannot be cancelled: let it return soon after ``is_leader`` is no longer true. It is called again when the latch
-        leads again. The work runs after ``on_elected``, on a thread of the latch, under its lease. The name is given back when the work has
-        ended.
+        A running function cannot be cancelled, so ``work`` should return soon after ``is_leader`` becomes false. It is
+        then called again when the latch regains leadership. It runs on a background thread, after ``on_elected``, and
+        the lease is released once it has finished.
 
         Returns:
-            What ``work`` returned; None if the latch was closed first.
+            The return value of ``work``, or None if the latch was closed first.
 
         Raises:
-            UsageError: bad work, name or node id, or the latch was started or closed before.
-            BaseException: what ``work`` raised, unchanged, after the release.
+            UsageError: ``work``, the name or the node id is invalid, or the latch has already been started or closed.
+            BaseException: any exception from ``work`` is re-raised unchanged after the release.
 
         >>> import tenure
         >>> with tenure.local() as coordinator:
@@ -161,7 +163,7 @@ class LeaderLatch(BlockingState):
 
         def call(lease: Lease) -> None:
             done = _outcome(work, args, kwargs)
-            note_end(done.exception(), lease)
+            mark_if_interrupted(done.exception(), lease)
             if self.is_leader:
                 end(done)
             elif (error := done.exception()) is not None:
@@ -173,7 +175,7 @@ class LeaderLatch(BlockingState):
                 if self.is_leader:
                     await self._call(call, lease)
             except RuntimeError as error:
-                # The system has no thread left. Without its work, the latch must not lead.
+                # No thread could be started. Give up leadership rather than hold it without doing the work.
                 failed: Future[T] = Future()
                 failed.set_exception(error)
                 end(failed)
@@ -198,50 +200,50 @@ class LeaderLatch(BlockingState):
 
     @property
     def lease(self) -> Lease | None:
-        """The lease that the latch leads under; None while it does not lead, and as soon as it is being closed."""
+        """The current lease, or None if the latch is not the leader or is being closed."""
         lease = None if self._inner is None else self._inner.lease
-        return None if lease is None else lease.for_threads()
+        return None if lease is None else lease._for_threads()
 
     @property
     def is_leader(self) -> bool:
-        """Whether the latch leads now, by this process's own clock. You may ask from any thread."""
+        """Whether the latch is currently the leader, according to the local clock. Thread-safe."""
         return self._inner is not None and self._inner.is_leader
 
     def wait(self, timeout: arguments.Seconds | None = None) -> bool:
-        """Block until the latch leads.
+        """Block until the latch is the leader.
 
         Args:
-            timeout: seconds, 0 to 1 day; None for no limit.
+            timeout: seconds, 0 to 1 day. By default there is no limit.
 
         Returns:
-            True if it leads. False after the timeout, or if the latch or its coordinator is closed.
+            True if the latch is the leader, or False if the timeout expired or the latch or its coordinator is closed.
 
         Raises:
-            UsageError: the latch was not started, a bad ``timeout``, or called in a forked child.
+            UsageError: the latch was not started, ``timeout`` is invalid, or this is a forked child.
         """
         if self._inner is None:
             raise UsageError("this latch was not started", "call start(name) first")
         return self._wait(self._inner.wait(timeout))
 
     def close(self) -> None:
-        """Close the latch: if it leads, ``on_lost`` is called, and the name is released. Idempotent.
+        """Close the latch. If it is the leader, call ``on_lost`` and release the lease. Closing twice is harmless.
 
-        This waits until the name is released, unless that would deadlock: in a callback of the latch, or on a thread that the
-        release needs. In a forked child it leaves the parent's latch alone.
+        This waits for the release, except in one of the latch's callbacks or on an I/O thread, where waiting would
+        deadlock. In a forked child it does not affect the parent's latch.
         """
         self._closed = True
         inner = self._inner
         if inner is None or this_process() is not self._started_in:
             return
-        lease = inner._announced
-        own = lease is not None and context.current_lease(lease.name) is lease.for_threads()
+        lease = inner._callback_lease
+        own = lease is not None and context.current_lease(lease.name) is lease._for_threads()
         if own or threading.get_ident() == self._calling or on_io_thread():
             background().run(self._end(inner))
             return
         self._wait(self._end(inner))
 
     def _begin_close(self) -> None:
-        """``close`` without waiting for the release."""
+        """Like ``close``, but without waiting for the release."""
         self._closed = True
         if self._inner is not None and this_process() is self._started_in:
             background().run(self._end(self._inner))
@@ -270,10 +272,10 @@ class LeaderLatch(BlockingState):
         def call() -> None:
             self._calling = threading.get_ident()
             try:
-                with ending_children():
-                    within.run(callback, lease.for_threads())
+                with exit_forked_child():
+                    within.run(callback, lease._for_threads())
             except BaseException as error:
-                # SystemExit, too: it would only end this thread.
+                # Catch SystemExit too, because it would only end this thread and go unreported.
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
                 if self._inner is not None:
                     self._inner._run.callback_raised(error)
@@ -284,10 +286,10 @@ class LeaderLatch(BlockingState):
 
 
 def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
-    """Call ``work``. Returns what it did."""
+    """Call ``work``, and return a completed future with its result or exception."""
     done: Future[T] = Future()
     try:
-        with ending_children():
+        with exit_forked_child():
             done.set_result(work(*args, **kwargs))
     except BaseException as error:
         done.set_exception(error)
@@ -297,6 +299,7 @@ def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, An
 def _checked(callback: Callback | None, field: str) -> Callback | None:
     if inspect.iscoroutinefunction(callback):
         raise UsageError(
-            f"{field} is a coroutine function, and is called on a thread", "write it as def, or use AsyncLeaderLatch"
+            f"{field} is a coroutine function, but LeaderLatch calls it on a thread",
+            "write it as def, or use AsyncLeaderLatch",
         )
     return checked_callback(callback, field)

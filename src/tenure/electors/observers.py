@@ -1,7 +1,7 @@
-"""What listeners hear of a run, and when.
+"""Reports the events of an elector's runs to its listeners.
 
-A run only puts calls into queues (``_delivery_queue``), on its own thread or, after a loss, on the client's I/O thread. The calls
-themselves happen on other threads.
+Events are only queued here, either from the run's thread or, when a lease is lost, from the client's I/O thread. The
+listeners are called on other threads, so they cannot delay a run.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class Listeners:
 
     def __init__(self, listeners: tuple[ElectionListener, ...], clock: Callable[[], float]) -> None:
         self.clock = clock
-        # A history has a queue for each sink, and needs no other in front of them.
+        # A ``History`` already has a queue for each of its sinks, so it is called directly.
         self._queues = [(each, None if isinstance(each, History) else queue_of(each)) for each in listeners]
 
     def __len__(self) -> int:
         return len(self._queues)
 
     def notify(self, method: str, event: ElectionEvent) -> None:
-        """Queue a call of each listener. This neither raises nor waits."""
+        """Queue a call to ``method`` on each listener. This never raises or blocks."""
         for listener, queue in self._queues:
             if queue is None:
                 getattr(listener, method)(event)
@@ -49,7 +49,7 @@ class Listeners:
         try:
             getattr(listener, method)(event)
         except BaseException as error:
-            # SystemExit, too: it would only end the queue's thread.
+            # Catch SystemExit too, because it would stop the queue's thread.
             log.exception(
                 "listener.failed listener=%s call=%s name=%s token=%s",
                 type(listener).__name__, method, event.name, event.token,
@@ -59,18 +59,19 @@ class Listeners:
 
 
 class RunReport:
-    """Turns the steps of one run, which begins now, into events."""
+    """Turns the progress of one run into listener events. Create it when the run starts waiting for its lease."""
 
     def __init__(self, listeners: Listeners, name: str) -> None:
         self._listeners = listeners
         self._since = listeners.clock()
         self._event = ElectionEvent(name, run_id=entropy(_RUN_ID_BYTES).hex())
-        # One entry while the end is unreported. The I/O thread and the run's own may report it: the one that pops the entry does.
+        # Holds one item until the end of the lease has been reported. The I/O thread and the run's thread race to
+        # report it, and whichever pops the item wins.
         self._unreported: deque[None] = deque()
         self._disarm: Callable[[], None] | None = None
 
     def settled(self, method: str, **fields: Any) -> None:
-        """The wait for the name is over. Call ``method`` with these fields of the event, which later events keep."""
+        """Report that the wait for the lease has ended. ``fields`` are set on this event and all later ones."""
         now, at = self._listeners.clock(), _wall_time()
         self._event = replace(self._event, began_at=at, at=at, waited=now - self._since, **fields)
         self._since = now
@@ -82,7 +83,7 @@ class RunReport:
         self._disarm = lease.lost.on_set(lambda: self._end("on_lost", self._now(**_loss(lease))))
 
     def ended(self, lease: AnyLease, outcome: str, error: BaseException | None, *, lost: bool) -> None:
-        """The work under ``lease`` has ended, or never began. The release follows."""
+        """Report that the work has finished or never started. This is called before the lease is released."""
         if self._disarm is not None:
             self._disarm()
         event = self._now(outcome=outcome, warnings=lease.warnings)
@@ -96,11 +97,11 @@ class RunReport:
         self._listeners.notify("on_ended", replace(event, error=error))
 
     def raised(self, error: Exception, event: ElectionEvent | None = None) -> None:
-        """The action or a latch's callback raised ``error``."""
+        """Report that the action or a latch callback raised ``error``."""
         event = replace(event or self._now(), reason=type(error).__qualname__, error=error)
         self._listeners.notify("on_action_failed", event)
 
-    def unled_ended(self, error: BaseException | None) -> None:
+    def ended_without_lease(self, error: BaseException | None) -> None:
         self._listeners.notify("on_ended", self._now(outcome="unled", error=error))
 
     def _now(self, **fields: Any) -> ElectionEvent:

@@ -1,4 +1,4 @@
-"""Options of electors, checked when you make them."""
+"""``ElectionOptions``, which are validated on construction."""
 
 from __future__ import annotations
 
@@ -17,33 +17,35 @@ log = logging.getLogger(__name__)
 OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]
 
-# A shorter lease may expire during one change of the raft leader, although its holder is healthy.
+# A shorter lease can expire during a backend failover, even though its holder is healthy.
 _LEASE_ADVISED_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class ElectionOptions:
-    """Options of an elector. Durations are seconds, as a number or a ``timedelta``.
+    """The options of an elector. Durations are numbers of seconds or ``timedelta`` objects.
 
     Args:
-        wait_time: how long to wait for the name, 0 s to 30 days. 0 is exactly one attempt.
-        lease_time: how long the name is held without a renewal, counted from the grant, 0.1 s to 7 days. Below 3 s a warning is
-            logged, since one change of the raft leader may outlast it.
-        node_id: the text that people see as the holder, 1 to 255 bytes; or a function that returns it, called at every attempt (see
-            ``tenure.electors.identity``). None for the coordinator's, by default ``hostname:pid``. Two electors with one node id still
-            compete.
-        min_lease_time: keep the name occupied for this long after the grant, even if the work ends earlier; 0 s to ``lease_time``.
+        wait_time: how long to wait for the lease, 0 s to 30 days. With 0, only one attempt is made.
+        lease_time: how long the lease lasts without a renewal, 0.1 s to 7 days. Values below 3 s log a warning, because
+            a backend failover can take longer than that.
+        node_id: the holder's display name (1 to 255 bytes), or a function that returns it on every attempt (see
+            ``tenure.electors.identity``). Defaults to the coordinator's node id, normally ``hostname:pid``. Two
+            electors with the same node id still compete with each other.
+        min_lease_time: keep the name locked for at least this long after acquiring it, even if the work finishes
+            earlier. 0 s to ``lease_time``.
         auto_extend: renew the lease for as long as the action runs.
-        on_lost: what to do with a running action if its lease is lost. ``"cancel"``: cancel it, the default of asyncio and future
-            electors, refused by the others. ``"signal"``: only set ``lease.lost``. None: the elector's default.
-        worker_version: the release of your program, 1 to 64 bytes of printable text. ``coordinator.leases`` and ``tenure leases``
-            show it.
-        max_leaders: how many may lead at once, one per slot, 1 to 1024. If callers differ, the smallest number counts.
-        free_early: with False, the name stays taken until the lease is over if the work is killed, interrupted or cancelled. Use it
-            for work that can outlive its process, such as a statement in a database.
+        on_lost: what to do with a running action if its lease is lost. ``"cancel"`` cancels it, and is the default for
+            asyncio and future electors; other electors reject it. ``"signal"`` only sets ``lease.lost``.
+        worker_version: your application's version, 1 to 64 bytes of printable text. It is shown by
+            ``coordinator.leases`` and ``tenure leases``.
+        max_leaders: how many leaders may run concurrently, 1 to 1024. If processes pass different values, the smallest
+            applies.
+        free_early: if False, the lease is left to expire when the work is killed, interrupted or cancelled. Use this
+            for work that can outlive its process, such as a database statement.
 
     Raises:
-        UsageError: a bad value. The message names the field, the value and the unit.
+        UsageError: a value is invalid.
 
     >>> ElectionOptions(wait_time=1, lease_time=timedelta(minutes=5)).lease_time
     300.0
@@ -70,20 +72,20 @@ class ElectionOptions:
         if self.worker_version is not None:
             arguments.worker_version(self.worker_version)
         if self.on_lost not in (None, "cancel", "signal"):
-            raise UsageError(f"on_lost={self.on_lost!r} is not known", 'give "cancel", "signal" or None')
+            raise UsageError(f"on_lost={self.on_lost!r} is not valid", 'pass "cancel", "signal" or None')
         object.__setattr__(self, "wait_time", _seconds(self.wait_time))
         object.__setattr__(self, "lease_time", lease_s)
         object.__setattr__(self, "min_lease_time", _seconds(self.min_lease_time))
         if lease_s < _LEASE_ADVISED_S:
             log.warning(
-                "options.lease-short lease_time_s=%g advised_s=%g: one change of raft leader may outlast it",
+                "options.lease-short lease_time_s=%g advised_s=%g: the lease may expire during a backend failover",
                 lease_s,
                 _LEASE_ADVISED_S,
             )
 
 
 def acquire_arguments(options: ElectionOptions) -> dict[str, Any]:
-    """Return the arguments of ``acquire`` that are the same at every attempt."""
+    """Return the keyword arguments of ``acquire`` that do not change between attempts."""
     return {
         "lease_time": options.lease_time,
         "wait_time": options.wait_time,
@@ -96,11 +98,9 @@ def acquire_arguments(options: ElectionOptions) -> dict[str, Any]:
 
 
 def require_one_leader(options: ElectionOptions, what: str) -> None:
-    """Raise UsageError if ``options`` allow several leaders. ``what`` needs exactly one."""
+    """Raise UsageError if ``options`` allow several leaders. ``what`` names the feature in the message."""
     if options.max_leaders != 1:
-        raise UsageError(
-            f"max_leaders={options.max_leaders}, but {what} has one leader at a time", "leave max_leaders out"
-        )
+        raise UsageError(f"max_leaders={options.max_leaders}, but {what} has one leader at a time", "omit max_leaders")
 
 
 def _seconds(value: float | timedelta) -> float:

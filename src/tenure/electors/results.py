@@ -1,4 +1,4 @@
-"""How a run ended, as values for ``match``."""
+"""The result types of ``run_if_leader_result``, designed for use in ``match`` statements."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Elected(Generic[T]):
-    """The action ran to its end while the name was held. ``value`` may be None, which is not the same as ``Skipped``.
+    """The action completed while the lease was held.
 
     Attributes:
-        value: the action's value.
-        node_id: the node id that held the name.
+        value: the action's return value, which may be None.
+        node_id: the holder's node id.
         token: the fencing token of this run.
     """
 
@@ -30,11 +30,11 @@ class Skipped:
     """The action did not run.
 
     Attributes:
-        reason: ``"held"``: others held the name, or waited for it, during the whole wait time. ``"not_elected"``: a strategic
-            elector was not elected, or its turn did not come. ``"unavailable"``: nobody answered, and ``failure_mode="skip"`` of a
-            decorator skipped the run.
-        holder: the node id of who held the name at the end, for people; None if it is not known.
-        applied: always False, for the outcomes of a ``MigrationGate``.
+        reason: ``"held"`` if other processes held the lease or were ahead in the queue for the whole wait time,
+            ``"not_elected"`` if a strategic elector did not get its turn, or ``"unavailable"`` if
+            ``failure_mode="skip"`` skipped the run during an outage.
+        holder: the node id of the holder when the wait ended, or None if unknown. For display only.
+        applied: always False. It exists because ``Skipped`` is also an outcome of ``MigrationGate.run``.
     """
 
     reason: str
@@ -44,10 +44,10 @@ class Skipped:
 
 @dataclass(frozen=True, slots=True)
 class ActionFailed:
-    """The action raised an exception while the name was held.
+    """The action raised an exception while the lease was held.
 
     Attributes:
-        cause: the action's own exception.
+        cause: the action's exception.
         token: the fencing token of this run.
     """
 
@@ -57,14 +57,14 @@ class ActionFailed:
 
 @dataclass(frozen=True, slots=True)
 class LeaseLost(Generic[T]):
-    """The lease ended before the action did, and another process may have led meanwhile.
+    """The lease was lost before the action finished, so another process may have been leader at the same time.
 
     Attributes:
-        value: the action's value, if it ended normally anyway; else None.
-        cause: the action's own exception, if there is one. The cancellation after the loss is none.
-        token: the fencing token of this run, which is refused now.
+        value: the action's return value if it still completed, otherwise None.
+        cause: the action's exception, if any. The cancellation that the elector sent after the loss does not count.
+        token: the fencing token of this run, which is now stale.
         reason: why the lease was lost.
-        detail: what was known then: the last renewal, and the state of the connection.
+        detail: the time since the last renewal, and any connection error.
     """
 
     value: T | None
@@ -76,13 +76,14 @@ class LeaseLost(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Unled(Generic[T]):
-    """The action ran without a lease, in an outage, because ``failure_mode="run_anyway"`` of a decorator let it. Others may have
-    run it, too.
+    """The action ran without a lease during an outage, because of ``failure_mode="run_anyway"``.
+
+    Other processes may have run it too.
 
     Attributes:
-        value: the action's value, if it ended normally; else None.
-        cause: the action's exception, if it raised one; else None.
-        outage: the error of the acquisition.
+        value: the action's return value, or None if it raised.
+        cause: the action's exception, or None if it completed.
+        outage: the error that prevented acquiring the lease.
     """
 
     value: T | None

@@ -1,14 +1,13 @@
-"""One run of an action under a lease: what may happen next, and what its end means to the caller.
+"""The state of one run of an elector's action, from acquiring the lease to releasing it.
 
-Every form of elector reports its steps here and asks here, so a rule that holds in one form holds in all of them. The rules have the
-numbers of the contract of ``run_if_leader``:
+All kinds of electors record their progress here, so they all follow the same rules:
 
-1. The action runs once, and only after ``granted``.
-2. Without a grant the result is ``Skipped``, and None in the plain form.
-3. The caller gets the action's own exception, unchanged.
-4. ``outcome`` comes before the release, so every release says how the work ended.
-5. The caller's cancellation wins over every result.
-7. If the lease was lost before the work ended, the result is ``LeaseLost``.
+- The action runs at most once, and only after the lease was granted.
+- If the lease is not granted, the result is ``Skipped``, or None for ``run_if_leader``.
+- The action's exception reaches the caller unchanged.
+- ``outcome`` is determined before the release, so every release reports how the work ended.
+- The caller's cancellation takes precedence over any result.
+- If the lease was lost before the work finished, the result is ``LeaseLost``.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import asyncio
 from typing import Final, Generic, TypeVar
 
 from tenure.core.errors import Indeterminate, LeaseLostError, LossReason, NotLeaderError, Unavailable, UsageError
-from tenure.core.lease import note_end
+from tenure.core.lease import mark_if_interrupted
 from tenure.core.values import Outcome
 from tenure.electors.context import AnyLease
 from tenure.electors.observers import Listeners, RunReport
@@ -25,30 +24,30 @@ from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult,
 
 T = TypeVar("T")
 
-# Errors of an acquisition after which nobody can tell who leads. The action has not begun.
+# The errors from ``acquire`` that count as an outage, because they leave it unknown who holds the lease.
 OUTAGE: Final = (Unavailable, Indeterminate)
-# How long a skipped run may ask who holds the name.
+# The timeout for looking up the current holder after a run was skipped.
 HOLDER_TIMEOUT_S: Final = 1.0
 
 
 class ElectorRun(Generic[T]):
-    """The record of one run, from before its grant to after its release. One form writes it, on one thread.
+    """The state of one run. It is not thread-safe, and is only updated by the elector that created it.
 
     Args:
-        name: the stored name.
-        listeners: they hear of each step.
+        name: the lease name, including any tenant prefix.
+        listeners: notified of each event.
 
     Attributes:
-        elective: a strategy may have passed over a name that nobody holds.
-        cancelled_on_loss: the elector has cancelled the work because the lease was lost.
-        refused: the action turned out to be unfit after it was called.
-        given_up: the caller's own cancellation.
+        strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
+        cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
+        refused: the error to raise because the action returned an unsuitable value, such as a coroutine.
+        given_up: the exception with which the caller was cancelled or interrupted.
     """
 
-    # The defaults live in the class: most runs change few of them.
+    # Class-level defaults keep construction cheap, since most runs only change a few of these.
     lease: AnyLease | None = None
     holder: str | None = None
-    elective = False
+    strategic = False
     begun = False
     released = False
     cancelled_on_loss = False
@@ -69,18 +68,18 @@ class ElectorRun(Generic[T]):
                 self._report.elected(lease)
 
     def skipped(self) -> None:
-        """The name was not granted."""
+        """Record that the lease was not granted."""
         if self._report is not None:
-            self._report.settled("on_skipped", reason="not_elected" if self.elective else "held")
+            self._report.settled("on_skipped", reason="not_elected" if self.strategic else "held")
 
-    def unanswered(self, error: BaseException) -> None:
-        """The acquisition ended in ``error``."""
+    def acquire_failed(self, error: BaseException) -> None:
+        """Record that acquiring the lease raised ``error``."""
         outage = isinstance(error, OUTAGE)
         if self._report is not None and (outage or not isinstance(error, Exception)):
             self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
 
     def may_begin(self) -> bool:
-        """Return True once, if the lease is granted and neither released nor lost yet: start the action then."""
+        """Return whether to start the action. This is True only once, and only while the lease is held."""
         if self.lease is None or self.begun or self.released or self.lease.lost.is_set():
             return False
         self.begun = True
@@ -93,32 +92,33 @@ class ElectorRun(Generic[T]):
         self.error = error
 
     def callback_raised(self, error: BaseException) -> None:
-        """A latch's callback raised ``error``. The latch keeps leading, so the outcome does not change."""
+        """Report that a latch callback raised ``error``. The latch remains leader, so the outcome is unaffected."""
         if self._report is not None and isinstance(error, Exception):
             self._report.raised(error)
 
     def gave_up(self, error: BaseException) -> None:
-        """The caller was cancelled. Only the first cancellation counts."""
+        """Record that the caller was cancelled. Only the first cancellation is kept."""
         if self.given_up is None:
             self.given_up = error
 
     @property
     def lost(self) -> bool:
-        """True if the lease was lost when the work ended. The first look decides: later the lease may expire anyway."""
+        """Whether the lease had been lost when the work finished. Cached, so that a later expiry does not count."""
         if self._lost is None:
             self._lost = self.lease is not None and self.lease.lost.is_set()
         return self._lost
 
     def outcome(self) -> Outcome:
-        """Return the outcome for the release. Ask after the work has ended and before the release, since this settles ``lost``."""
+        """Return the outcome for the release. Call this right after the work finishes, because it caches ``lost``."""
         outcome = self._outcome()
         if self.lease is not None and self.error is not None:
-            note_end(self.error, self.lease)
+            mark_if_interrupted(self.error, self.lease)
         report, self._report = self._report, None
         if report is not None and self.lease is not None:
             error = self.refused or self.error
             if self.lost and isinstance(error, (LeaseLostError, asyncio.CancelledError)):
-                # This is how the action learned of the loss. It is no error of the action.
+                # These exceptions are only the action's reaction to the lost lease, so they are not reported as
+                # failures.
                 error = None
             report.ended(self.lease, outcome.name.lower(), error, lost=self.lost)
         return outcome
@@ -136,12 +136,12 @@ class ElectorRun(Generic[T]):
         return Outcome.FAILED if isinstance(self.error, Exception) else Outcome.CANCELLED
 
     def result(self) -> RunResult[T]:
-        """Return how the run ended.
+        """Return the result object for the run.
 
         Raises:
-            UsageError: the action was refused.
-            BaseException: the caller's cancellation, or an exception of the action that is no ``Exception`` (``KeyboardInterrupt``,
-                ``CancelledError``, ``GeneratorExit``). These never become results.
+            UsageError: the action returned an unsuitable value.
+            BaseException: the caller's cancellation, or an exception from the action that is not an ``Exception``, such
+                as ``KeyboardInterrupt``. These are never wrapped in a result.
         """
         if self.given_up is not None:
             # The action may have raised an error of its own when it was cancelled. Keep it as the cause.
@@ -149,7 +149,7 @@ class ElectorRun(Generic[T]):
         if self.refused is not None:
             raise self.refused
         if self.lease is None:
-            return Skipped("not_elected" if self.elective and self.holder is None else "held", self.holder)
+            return Skipped("not_elected" if self.strategic and self.holder is None else "held", self.holder)
         error = self.error
         if self.cancelled_on_loss and isinstance(error, asyncio.CancelledError):
             error = None
@@ -181,18 +181,19 @@ class ElectorRun(Generic[T]):
 
 
 def lost_error(lease: AnyLease) -> LeaseLostError:
-    """Return the error for work whose lease ended first."""
+    """Return the error for work that lost its lease before it finished."""
     lost = lease.lost
     return LeaseLostError(
-        f"the lease on {lease.name!r} (token {lease.token}) was lost before its work ended: {lost.reason} ({lost.detail})",
-        "another process may have led meanwhile; guard what the work writes with the token",
+        f"the lease on {lease.name!r} (token {lease.token}) was lost before its work ended: "
+        f"{lost.reason} ({lost.detail})",
+        "another process may have become leader in the meantime, so protect your writes with the fencing token",
         reason=lost.reason,
     )
 
 
 def not_granted(name: str) -> NotLeaderError:
-    """Return the error for a ``with`` block that needs the name and did not get it."""
+    """Return the error for a ``with`` block that could not acquire its lease."""
     return NotLeaderError(
-        f"{name!r} was not granted within the wait time: others hold it, or wait for it",
-        "wait longer, or use leading(name, optional=True), which yields None then",
+        f"the lease on {name!r} was not granted within the wait time, because others hold it or are waiting for it",
+        "increase wait_time, or use leading(name, optional=True) to get None instead of this error",
     )

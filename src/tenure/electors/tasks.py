@@ -1,4 +1,4 @@
-"""Asyncio electors: the action runs as a child task of its caller."""
+"""Asyncio electors, which run the action in a child task of the caller."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors import context
 from tenure.electors.base import ElectorBase, GroupBase
 from tenure.electors.callables import check_async, not_awaitable
-from tenure.electors.cancellation import BodyCancel, find_holder, give_back, give_back_soon, lead
+from tenure.electors.cancellation import BodyCancel, find_holder, lead, release_and_wait, release_in_background
 from tenure.electors.results import RunResult
 from tenure.electors.run import ElectorRun, not_granted
 
@@ -23,20 +23,22 @@ L = TypeVar("L", bound="AsyncLease | None")
 
 
 class AsyncState(ElectorBase):
-    """An elector with a ``state`` to await."""
+    """Adds the asyncio ``state`` method to an elector."""
 
     async def state(self, name: str, *, consistent: bool = False) -> LeaderState:
-        """Show who leads ``name`` now. See ``LeaderElector.state``."""
+        """Return a snapshot of who holds ``name``. See ``LeaderElector.state``."""
         return replace(await self._aio.state(self._full_name(name), consistent=consistent), name=name)
 
 
 class AsyncLeaderElector(AsyncState):
-    """Run a coroutine function only where its name is granted.
+    """Runs a coroutine function, but only if this process acquires the lease.
 
-    Tasks and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one. The
-    action runs in a child task: it sees your context variables, and you do not see what it sets.
+    An elector can be shared between tasks and event loops. It is not reentrant: a nested call for the same name
+    competes with the outer one. The action runs in a child task, so it sees your context variables, but its changes to
+    them are not visible to you.
 
-    The arguments are those of ``LeaderElector``. ``on_lost="cancel"`` is the default: if the lease is lost, the action is cancelled.
+    The arguments are those of ``LeaderElector``. ``on_lost`` defaults to ``"cancel"``, which cancels the action if the
+    lease is lost.
 
     >>> import asyncio, tenure
     >>> async def report() -> str:
@@ -53,20 +55,20 @@ class AsyncLeaderElector(AsyncState):
     async def run_if_leader(
         self, name: str, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
-        """Await ``action(*args, **kwargs)`` if you are granted ``name`` within ``wait_time``, and release the name afterwards.
+        """Acquire the lease on ``name``, await ``action(*args, **kwargs)``, and release the lease.
 
-        Cancelling this call cancels the action, waits for its end, releases the name, and raises ``CancelledError``. This also holds
-        if the action swallows its cancellation, or has just ended.
+        The action can be a coroutine function, or any other callable that returns an awaitable, such as a lambda. The
+        return value and errors are those of ``LeaderElector.run_if_leader``.
 
-        The action is a coroutine function, or any callable that returns an awaitable, such as a lambda. The returned value and the errors
-        are those of ``LeaderElector.run_if_leader``.
+        Cancelling this call cancels the action, waits for it to finish, releases the lease, and raises
+        ``CancelledError``, even if the action swallowed the cancellation or had just finished.
         """
         return (await self._run(name, action, args, kwargs)).value()
 
     async def run_if_leader_result(
         self, name: str, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> RunResult[T]:
-        """Do the same, and return how the run ended, as ``LeaderElector.run_if_leader_result`` does."""
+        """Like ``run_if_leader``, but return a result object. See ``LeaderElector.run_if_leader_result``."""
         run = await self._run(name, action, args, kwargs)
         if run.lease is None:
             await find_holder(run, self._aio)
@@ -79,12 +81,12 @@ class AsyncLeaderElector(AsyncState):
     def leading(
         self, name: str, *, optional: bool = False
     ) -> AsyncLeading[AsyncLease] | AsyncLeading[AsyncLease | None]:
-        """Lead ``name`` for the length of an ``async with`` block: ``async with elector.leading("job") as lease:``.
+        """Hold the lease on ``name`` during a block: ``async with elector.leading("job") as lease:``.
 
-        Arguments and errors are those of ``LeaderElector.leading``. If the lease is lost, the task is cancelled at its next ``await`` in
-        the block. The block ends in ``LeaseLostError``, as a timeout of ``asyncio.timeout`` ends in ``TimeoutError``. With
-        ``on_lost="signal"`` only ``lease.lost`` is set. On Python 3.10, another cancellation in the same turn of the loop cannot be told
-        from this one.
+        The arguments and errors are those of ``LeaderElector.leading``. If the lease is lost, the task is cancelled at
+        its next ``await`` and the block raises ``LeaseLostError``, much as ``asyncio.timeout`` raises ``TimeoutError``.
+        With ``on_lost="signal"``, the task is not cancelled and only ``lease.lost`` is set. On Python 3.10, an outside
+        cancellation in the same loop iteration cannot be distinguished from this one.
         """
         return AsyncLeading(self, name, optional)
 
@@ -98,7 +100,7 @@ class AsyncLeaderElector(AsyncState):
         run: ElectorRun[T] = self._new_run(name)
 
         async def work(run: ElectorRun[T], lease: AsyncLease) -> None:
-            # If the child task is cancelled before its first step, the action never begins.
+            # If the child task is cancelled before it first runs, the action is never called.
             if run.may_begin():
                 awaitable = action(*args, **kwargs)
                 if inspect.isawaitable(awaitable):
@@ -111,15 +113,15 @@ class AsyncLeaderElector(AsyncState):
 
 
 class AsyncLeaderGroupElector(GroupBase, AsyncLeaderElector):
-    """``AsyncLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""
+    """An ``AsyncLeaderElector`` for several concurrent leaders (two by default), with a ``group_state`` method."""
 
     async def group_state(self, name: str, *, consistent: bool = False) -> LeaderGroupState:
-        """Show who leads the slots of ``name`` now. See ``LeaderGroupElector.group_state``."""
+        """Return a snapshot of the current leaders of ``name``. See ``LeaderGroupElector.group_state``."""
         return self._as_configured(name, await self._aio.group_state(self._full_name(name), consistent=consistent))
 
 
 class AsyncLeading(Generic[L]):
-    """The context manager that ``leading`` of an asyncio elector returns. Use it once."""
+    """The single-use context manager that ``AsyncLeaderElector.leading`` returns."""
 
     def __init__(self, elector: AsyncLeaderElector, name: str, optional: bool) -> None:
         self._elector = elector
@@ -137,7 +139,7 @@ class AsyncLeading(Generic[L]):
         try:
             lease = await self._elector._acquire(self._run.name)
         except BaseException as error:
-            self._run.unanswered(error)
+            self._run.acquire_failed(error)
             raise
         if lease is None:
             self._run.skipped()
@@ -148,7 +150,7 @@ class AsyncLeading(Generic[L]):
         try:
             self._run.granted(lease)
             if not self._run.may_begin():
-                await give_back(self._run, lease)
+                await release_and_wait(self._run, lease)
                 self._run.value()
             context.push(lease)
             if cancel is not None:
@@ -171,9 +173,9 @@ class AsyncLeading(Generic[L]):
             context.remove(lease)
             if isinstance(error, GeneratorExit):
                 # A coroutine that is being closed must not await.
-                give_back_soon(run, lease)
+                release_in_background(run, lease)
                 return
-            await give_back(run, lease)
+            await release_and_wait(run, lease)
         except BaseException:
             self._abort()
             raise
@@ -181,9 +183,9 @@ class AsyncLeading(Generic[L]):
             run.value()
 
     def _abort(self) -> None:
-        """Finish an entry or exit that has raised, for example because of a signal handler. Does nothing after a complete exit."""
+        """Clean up after an exception during entry or exit, for example from a signal handler. Idempotent."""
         if self._cancel is not None:
             self._cancel.disarm()
         if self._lease is not None:
             context.remove(self._lease)
-            give_back_soon(self._run, self._lease)
+            release_in_background(self._run, self._lease)

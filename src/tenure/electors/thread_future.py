@@ -1,4 +1,4 @@
-"""Futures that are done when the lease has been released."""
+"""The future that thread and future electors return, which completes only after the lease has been released."""
 
 from __future__ import annotations
 
@@ -14,49 +14,51 @@ T = TypeVar("T")
 
 
 class ThreadFuture(concurrent.futures.Future[T]):
-    """The future of one run. Threads call ``result``, and tasks ``await`` it. Cancelling a task that awaits it cancels the run.
+    """The future for one run. Threads call ``result``, and tasks can ``await`` it.
 
-    Other futures are done as soon as you cancel them. This one is done, and cancelled, when the work has ended and the name is free: the
-    work may run until then (rules 4 and 5). ``result`` raises as ``LeaderElector.run_if_leader``. The run goes on after its timeout.
+    Unlike an ordinary future, it does not become done as soon as it is cancelled, but only once the work has finished
+    and the lease has been released. Cancelling a task that awaits it cancels the run, whereas a timeout in ``result``
+    does not. ``result`` raises the same errors as ``LeaderElector.run_if_leader``.
 
     Args:
-        call_off: begins to end the run. Called once, on the thread that cancels.
+        call_off: starts cancelling the run. It is called once, on the thread that calls ``cancel``.
     """
 
     def __init__(self, call_off: Callable[[], None]) -> None:
         super().__init__()
-        self._call_off = call_off
+        self._cancel_work = call_off
         self._guard = threading.Lock()
-        self._wished = False
+        self._cancel_requested = False
         self._settled = False
 
     @property
     def given_up(self) -> bool:
-        """Whether somebody cancelled it."""
-        return self._wished
+        """Whether cancellation has been requested."""
+        return self._cancel_requested
 
     def cancel(self) -> bool:
-        """Cancel the run: it stops waiting for its name, or its work is told to end. The future is cancelled when that has happened. A
-        function that runs on a thread cannot be cancelled: its value is dropped when it ends.
+        """Request cancellation of the run. The future becomes cancelled once the run has stopped.
+
+        A run that is waiting for its lease stops waiting. A function that is already running on a thread cannot be
+        interrupted, so it finishes and its result is discarded.
 
         Returns:
-            True if it is or will be cancelled; False if it is done.
+            True if the future is or will be cancelled, or False if it has already completed.
         """
         with self._guard:
-            if self._wished:
+            if self._cancel_requested:
                 return True
             if self._settled:
                 return False
-            self._wished = True
-        self._call_off()
+            self._cancel_requested = True
+        self._cancel_work()
         return True
 
     def settle(self, ending: Callable[[], T]) -> None:
-        """Settle the future after the run. ``ending`` returns the value or raises. A cancelled run stays cancelled, whatever
-        ``ending`` does."""
+        """Complete the future with the result or exception of ``ending()``, unless cancellation was requested."""
         with self._guard:
             self._settled = True
-        if self._wished:
+        if self._cancel_requested:
             self._end_cancelled()
             return
         try:
@@ -70,11 +72,11 @@ class ThreadFuture(concurrent.futures.Future[T]):
 
     def _end_cancelled(self) -> None:
         super().cancel()
-        # Wakes up threads in ``concurrent.futures.wait``.
+        # ``cancel`` alone does not wake threads that are blocked in ``concurrent.futures.wait``.
         self.set_running_or_notify_cancel()
 
     def to_future(self) -> concurrent.futures.Future[T]:
-        """Return this future for libraries that know only ``concurrent.futures.Future``."""
+        """Return this future, typed as a plain ``concurrent.futures.Future``."""
         return self
 
     def __await__(self) -> Generator[Any, None, T]:
@@ -84,15 +86,15 @@ class ThreadFuture(concurrent.futures.Future[T]):
         loop = asyncio.get_running_loop()
         over: asyncio.Future[None] = loop.create_future()
 
-        def ring() -> None:
+        def wake() -> None:
             if not over.done():
                 over.set_result(None)
 
-        self.add_done_callback(lambda _: call_loop(loop, ring))
+        self.add_done_callback(lambda _: call_loop(loop, wake))
         try:
             await over
         except BaseException:
-            # Nobody waits for the run any more: the task was cancelled, or its loop is gone.
+            # The awaiting task was cancelled or its loop was closed, so cancel the run too.
             self.cancel()
             raise
         if self.cancelled():

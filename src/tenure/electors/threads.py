@@ -1,4 +1,4 @@
-"""Thread electors: the action runs on a worker thread of the elector."""
+"""Thread electors, which run the action on one of their own worker threads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
-from tenure.core.runtime.forks import PerProcess, ending_children
+from tenure.core.runtime.forks import PerProcess, exit_forked_child
 from tenure.core.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.electors.background import background
 from tenure.electors.base import AnyCoordinator, BlockingGroupState
@@ -33,7 +33,7 @@ CLOSE_LIMIT_S: Final = 5.0
 
 
 class _Runs:
-    """The threads and the runs of one elector and its tenants' twins."""
+    """The worker threads and active runs that an elector shares with its ``for_tenant`` copies."""
 
     def __init__(self) -> None:
         self.workers = ThreadPool("tenure-elector")
@@ -42,10 +42,11 @@ class _Runs:
 
 
 class ThreadLeaderElector(BackgroundMixin):
-    """Run a plain function only where its name is granted, on a thread of this elector. Never blocks its caller.
+    """Runs a function on a worker thread, but only if this process acquires the lease.
 
-    Threads and event loops may share an elector. It is not reentrant: a nested call for the same name competes with the outer one.
-    Close it, or use it in a ``with``. When the interpreter exits, waiting runs are given up, and running ones have 1.5 s to end.
+    ``run_if_leader`` never blocks. An elector can be shared between threads and event loops. It is not reentrant: a
+    nested call for the same name competes with the outer one. Call ``close`` or use it as a context manager. At
+    interpreter exit, waiting runs are cancelled, and running ones get 1.5 seconds to finish.
 
     The arguments are those of ``LeaderElector``.
 
@@ -74,28 +75,29 @@ class ThreadLeaderElector(BackgroundMixin):
     def run_if_leader(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> ThreadFuture[T | None]:
-        """Run ``action(*args, **kwargs)`` on a thread of this elector if you are granted ``name`` within ``wait_time``.
+        """Acquire the lease on ``name`` in the background, and then call ``action(*args, **kwargs)`` on a thread.
 
-        Returns at once. Waiting for a grant takes no thread. The future is done after the release. Cancelling it ends the wait. A
-        running action cannot be cancelled, and keeps its lease until it has ended.
+        Waiting for the lease does not occupy a thread, and the returned future completes after the release. Cancelling
+        the future stops the wait. An action that is already running cannot be cancelled, and keeps its lease until it
+        finishes.
 
         Args:
-            name: the name to lead.
-            action: a function whose work is done when it returns. It sees your context variables.
+            name: the lease name.
+            action: a function that finishes its work before it returns. It runs with a copy of your context variables.
 
         Returns:
-            A future of the action's value, or of None if the name was not granted. Its errors are those of
-            ``LeaderElector.run_if_leader``.
+            A future for the action's return value, which is None if the lease was not acquired within ``wait_time``.
+            The future raises the same errors as ``LeaderElector.run_if_leader``.
 
         Raises:
-            UsageError: a bad name or action, or the elector is closed. Nothing was started.
+            UsageError: the name or the action is invalid, or the elector is closed. Nothing was started.
         """
         return self._run(name, partial(action, *args, **kwargs), ElectorRun[T].value)
 
     def run_if_leader_result(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> ThreadFuture[RunResult[T]]:
-        """Do the same as ``run_if_leader``, with a future of ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
+        """Like ``run_if_leader``, but the future yields ``Elected``, ``Skipped``, ``ActionFailed`` or ``LeaseLost``."""
         return self._run(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
     def _run(
@@ -104,7 +106,7 @@ class ThreadLeaderElector(BackgroundMixin):
         check_sync(call)
         runs = self._runs
         if runs.closed:
-            raise UsageError("this elector is closed", "make another one")
+            raise UsageError("this elector is closed", "create a new elector")
         future = self._begin(name, call, ending, holder=holder)
         runs.live.add(future)
         future.add_done_callback(runs.live.discard)
@@ -120,7 +122,7 @@ class ThreadLeaderElector(BackgroundMixin):
             if not run.may_begin():
                 return
             try:
-                with ending_children():
+                with exit_forked_child():
                     value = within.run(call)
                 run.refused = check_returned(call, value)
                 run.completed(value)
@@ -132,23 +134,23 @@ class ThreadLeaderElector(BackgroundMixin):
         except RuntimeError:
             if not self._runs.closed:
                 raise
-            # Closed between the grant and the first step: this run is given up like those that wait.
+            # The elector was closed after the lease was granted but before the action started, so cancel this run too.
             raise asyncio.CancelledError from None
 
     def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> bool:
-        """Close the elector and its tenants' twins. Idempotent. A running action keeps its lease.
+        """Close the elector and its ``for_tenant`` copies. Closing twice is harmless.
 
-        Runs that wait for their name are given up. Running actions have ``limit`` seconds to end. Later they go on, on threads that do
-        not keep the interpreter from exiting.
+        Runs that are waiting for a lease are cancelled, and the call waits up to ``limit`` seconds for running actions.
+        Actions that take longer keep their lease and continue on daemon threads.
 
         Args:
             limit: seconds, 0 to 1 day.
 
         Returns:
-            Whether everything has ended.
+            Whether all runs have finished.
 
         Raises:
-            UsageError: a bad ``limit``.
+            UsageError: ``limit`` is invalid.
         """
         limit_s = arguments.limit_s(limit, "limit")
         runs = self._runs
@@ -167,4 +169,4 @@ class ThreadLeaderElector(BackgroundMixin):
 
 
 class ThreadLeaderGroupElector(BlockingGroupState, ThreadLeaderElector):
-    """``ThreadLeaderElector`` with ``group_state``. Without options, ``max_leaders`` is 2."""
+    """A ``ThreadLeaderElector`` for several concurrent leaders (two by default), with a ``group_state`` method."""

@@ -1,4 +1,4 @@
-"""Refuse the writes of a former leader, by its fencing token."""
+"""Helpers that use fencing tokens to reject writes from a former lease holder."""
 
 from tenure.fencing import fenced_sql
 from tenure.fencing.gate import FencingGate, fencing_headers

@@ -1,11 +1,12 @@
-"""Fencing in an SQL database: the token is stored beside the data, and the writing statement compares it.
+"""Fencing for SQL databases: store the fencing token next to the data, and compare it in the statement that writes.
 
-These functions make SQL text for SQLite, PostgreSQL and MySQL, unless they say otherwise. They never put a value into it. Choose
-one of two ways:
+These functions build SQL for SQLite, PostgreSQL and MySQL, unless noted otherwise. They use placeholders, and never
+interpolate values. There are two approaches:
 
-- A column. ``UPDATE stock SET amount = ?, fencing_token = ? WHERE id = ? AND fencing_token <= ?`` changes no row that has a newer
-  token. Use it for rows that exist and are only updated: a deleted row forgets its token.
-- A table of fences. Begin the transaction with ``raise_fence()``. Then run any statements: inserts, deletes, several tables.
+- A token column. ``UPDATE stock SET amount = ?, fencing_token = ? WHERE id = ? AND fencing_token <= ?`` skips rows that
+  have a newer token. Use this for rows that are only ever updated, because deleting a row loses its token.
+- A separate table of tokens. Begin the transaction with ``raise_fence()``, and then run any statements, including
+  inserts and deletes on several tables.
 
 >>> import sqlite3
 >>> db = sqlite3.connect(":memory:")
@@ -14,11 +15,11 @@ one of two ways:
 >>> statement = f"UPDATE stock SET amount = ?, {assignment()} WHERE id = ? AND {condition()}"
 >>> with db:
 ...     confirm(db.execute(statement, (20, 9, 1, 9)).rowcount, "stock", 9)
->>> with db:
+>>> with db:  # doctest: +ELLIPSIS
 ...     confirm(db.execute(statement, (30, 7, 1, 7)).rowcount, "stock", 7)
 Traceback (most recent call last):
 ...
-tenure.core.errors.FencedError: 'stock': no row took the write of token 7. stop this work if the row exists: a newer holder wrote it
+tenure.core.errors.FencedError: 'stock': the write with token 7 did not change any row. ...
 >>> db.close()
 """
 
@@ -40,12 +41,14 @@ _PLACEHOLDER = re.compile(r"\?|%s|[:$][0-9]+|:[A-Za-z_][A-Za-z0-9_]*|%\([A-Za-z_
 
 def _column(value: object) -> str:
     return _matching(
-        value, _COLUMN, "column", "a plain SQL name", "use at most 63 letters, digits and _, no digit first"
+        value, _COLUMN, "column", "a plain SQL name", "use up to 63 letters, digits and _, not starting with a digit"
     )
 
 
 def _table(value: object) -> str:
-    return _matching(value, _TABLE, "table", "a plain SQL name", "write table or schema.table: letters, digits and _")
+    return _matching(
+        value, _TABLE, "table", "a plain SQL name", "use table or schema.table, with only letters, digits and _"
+    )
 
 
 def _placeholder(value: object) -> str:
@@ -61,10 +64,10 @@ def _matching(value: object, rule: re.Pattern[str], field: str, meaning: str, hi
 
 
 def column_definition(column: str = COLUMN) -> str:
-    """Return the column for CREATE TABLE that keeps the largest token of each row. New rows have 0, which is below every token.
+    """Return the CREATE TABLE definition of the token column. Its default of 0 is lower than any real token.
 
     Raises:
-        UsageError: not a plain SQL name. All functions of this module raise it.
+        UsageError: the name is not a plain SQL identifier. The other functions in this module check this too.
     """
     return f"{_column(column)} BIGINT NOT NULL DEFAULT 0"
 
@@ -79,7 +82,7 @@ def add_column(table: str, column: str = COLUMN) -> str:
 
 
 def assignment(column: str = COLUMN, *, placeholder: str = "?") -> str:
-    """Return the assignment for SET that stores the writer's token. Its value is ``lease.token``.
+    """Return the SET assignment that stores the writer's token. Bind ``lease.token`` to its placeholder.
 
     >>> assignment(placeholder="%(token)s")
     'fencing_token = %(token)s'
@@ -88,10 +91,10 @@ def assignment(column: str = COLUMN, *, placeholder: str = "?") -> str:
 
 
 def condition(column: str = COLUMN, *, placeholder: str = "?") -> str:
-    """Return the condition for WHERE that excludes rows of a newer holder. Its value is ``lease.token``.
+    """Return the WHERE condition that skips rows written by a newer holder. Bind ``lease.token`` to its placeholder.
 
-    Always use it together with ``assignment``. A refused statement has begun a transaction, too: roll it back, or its locks stop
-    the holder.
+    Always use it together with ``assignment``. If the statement changes no rows, roll back the transaction, because its
+    locks could otherwise block the current holder.
 
     >>> condition(placeholder=":token")
     'fencing_token <= :token'
@@ -100,7 +103,7 @@ def condition(column: str = COLUMN, *, placeholder: str = "?") -> str:
 
 
 def fences_schema(table: str = TABLE) -> str:
-    """Return the statement that creates the table of fences, unless it exists."""
+    """Return the statement that creates the token table for ``raise_fence``, unless it already exists."""
     return (
         f"CREATE TABLE IF NOT EXISTS {_table(table)} "
         f"(resource VARCHAR({NAME_MAX_BYTES}) NOT NULL PRIMARY KEY, fencing_token BIGINT NOT NULL)"
@@ -108,41 +111,43 @@ def fences_schema(table: str = TABLE) -> str:
 
 
 def raise_fence(table: str = TABLE, *, resource: str = "?", token: str = "?") -> str:
-    """Return the statement that admits this writer, and refuses older ones from then on. For SQLite 3.24 or newer, and PostgreSQL.
+    """Return a statement that records the writer's token for a resource, unless a newer token is already recorded.
 
-    Run it first in the transaction that writes, with the values resource and token. Give its row count to ``confirm``. It locks the
-    fence until the transaction ends, so two writers of a resource never overlap.
+    Run it as the first statement of the transaction, with the resource and the token as parameters, and pass its row
+    count to ``confirm``. It locks the resource's row until the transaction ends, so two writers never overlap. Requires
+    PostgreSQL, or SQLite 3.24 or newer.
 
     Args:
         table: as in ``fences_schema``.
-        resource, token: the driver's placeholders.
+        resource, token: the placeholders in your driver's parameter style.
     """
     name = _table(table)
     return (
-        f"INSERT INTO {name} AS fence (resource, fencing_token) VALUES ({_placeholder(resource)}, {_placeholder(token)}) "
+        f"INSERT INTO {name} AS fence (resource, fencing_token) "
+        f"VALUES ({_placeholder(resource)}, {_placeholder(token)}) "
         "ON CONFLICT (resource) DO UPDATE SET fencing_token = excluded.fencing_token "
         "WHERE fence.fencing_token <= excluded.fencing_token"
     )
 
 
 def confirm(row_count: int, resource: str, token: int) -> None:
-    """Check a fenced statement by the number of rows that it changed (``cursor.rowcount``).
+    """Check that a fenced statement changed at least one row.
 
     Args:
-        row_count: the driver's number.
-        resource, token: for the text of the error.
+        row_count: ``cursor.rowcount`` after the statement.
+        resource, token: only used in the error message.
 
     Raises:
-        FencedError: no row was changed. Roll the transaction back.
-        UsageError: the driver does not know the number (-1), so nobody knows whether the write was refused.
+        FencedError: no row was changed. Roll back the transaction.
+        UsageError: the driver did not report a row count (-1), so it is unknown whether the write was rejected.
     """
     if isinstance(row_count, bool) or not isinstance(row_count, int) or row_count < 0:
         raise UsageError(
-            f"{resource!r}: row count {row_count!r} is not a number of rows",
-            "give the cursor's rowcount after the UPDATE",
+            f"{resource!r}: row_count must be a non-negative integer, got {row_count!r}",
+            "pass cursor.rowcount after the UPDATE",
         )
     if row_count == 0:
         raise FencedError(
-            f"{resource!r}: no row took the write of token {token}",
-            "stop this work if the row exists: a newer holder wrote it",
+            f"{resource!r}: the write with token {token} did not change any row",
+            "if the row exists, a newer lease holder has written it, so stop this work",
         )

@@ -11,26 +11,28 @@ _IN_TRANSACTION: Final = 2
 
 
 def fence(connection: Any, lease: Lease | AsyncLease) -> None:
-    """Check that the lease is still held, and keep anyone from taking it over while the current transaction is open.
+    """Check that the lease is still held, and block a takeover while the current transaction is open.
 
-    The coordinator must keep its leases in the same database. Your tables need no column for the token.
-    The transaction is aborted if it stays idle for longer than the lease time, or if the lease expires and a successor wants it.
-    With ``REPEATABLE READ`` or ``SERIALIZABLE``, call this first, because a grant after the snapshot causes a serialization failure.
+    The coordinator must keep its leases in the same PostgreSQL database. Your tables do not need a token column. The
+    transaction is aborted if it stays idle for longer than the lease time, or if the lease expires and another process
+    tries to acquire it. With ``REPEATABLE READ`` or ``SERIALIZABLE``, call this first in the transaction, because a
+    lease granted after the snapshot was taken causes a serialization failure.
 
     Args:
-        connection: a blocking connection of psycopg, a ``Connection`` or ``Session`` of SQLAlchemy, or a connection of Django.
-        lease: what the coordinator granted.
+        connection: a blocking psycopg connection, a SQLAlchemy ``Connection`` or ``Session``, or a Django connection.
+        lease: the lease to check.
 
     Raises:
-        FencedError: the lease is over. The transaction is aborted.
-        UsageError: the lease is not kept in PostgreSQL, or the connection is in no transaction.
+        FencedError: the lease has ended. The transaction is aborted.
+        UsageError: the lease is not kept in PostgreSQL, or the connection is not in a transaction.
     """
     promises = lease._backend.promises
     if not promises.fence_in_transaction:
         raise UsageError(
-            f"fence does not work on {promises.store}", "keep the leases in this database, or use fenced_sql"
+            f"fence is not supported on {promises.store}", "keep the leases in PostgreSQL, or use fenced_sql"
         )
-    # Names and namespaces have no quotes. A token of 0 makes the server abort the transaction of a holder that knows of its loss.
+    # Interpolating is safe, because names and namespaces cannot contain quotes. If the lease is already known to be
+    # lost, send token 0 so that the server aborts the transaction.
     granted = lease._fencing()
     token = granted.token if granted is not None and granted.remaining() else 0
     sql = f"SELECT tenure_fence('{lease.name}', {token}, '{promises.namespace}', {round(lease.lease_time * 1000)})"
@@ -40,22 +42,24 @@ def fence(connection: Any, lease: Lease | AsyncLease) -> None:
         if "tenure_fence refused" in str(error):
             raise fenced_error("fence", "", lease.name, lease.token) from error
         raise
-    # The first form is asyncpg's.
+    # asyncpg has ``is_in_transaction``, while psycopg reports a transaction status.
     if not (
         driver.is_in_transaction()
         if hasattr(driver, "is_in_transaction")
         else driver.info.transaction_status == _IN_TRANSACTION
     ):
         raise UsageError(
-            "fence protects nothing outside a transaction",
-            "begin one first, as with atomic() or connection.transaction()",
+            "fence was called outside a transaction, where it has no effect",
+            "call it inside atomic() or connection.transaction()",
         )
 
 
 def _execute(connection: Any, sql: str) -> Any:
-    """Returns the driver's own connection."""
+    """Execute ``sql`` on any supported kind of connection, and return the underlying driver connection."""
     if hasattr(connection, "__aenter__"):
-        raise UsageError("fence takes a blocking connection", "with SQLAlchemy: await session.run_sync(fence, lease)")
+        raise UsageError(
+            "fence requires a blocking connection", "with async SQLAlchemy, use await session.run_sync(fence, lease)"
+        )
     if hasattr(connection, "get_bind"):
         connection = connection.connection()
     if hasattr(connection, "exec_driver_sql"):

@@ -1,4 +1,4 @@
-"""What services build from a lease again and again, ready to use."""
+"""Ready-made patterns built on leases: concurrency and rate limits, one-time migrations, and per-key workers."""
 
 from tenure.electors.results import Skipped
 from tenure.recipes.limit import AsyncLimit, Limit

@@ -26,12 +26,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 E = TypeVar("E", LeaderGroupElector, AsyncLeaderGroupElector)
 
 WAIT_S: Final = 30.0
-# A store keeps all slots of a name in one document, and a rate limit occupies them all.
+# The limit is lower on a store, which keeps all slots of a name in one document that a rate limit keeps full.
 STORE_RATE_MAX: Final = 256
 
 
 class _Electors(Generic[E]):
-    """A rate limit releases each lease immediately, and ``min_lease_time`` keeps its slot occupied for the rest of the period."""
+    """The electors behind a limit.
+
+    A rate limit releases each lease immediately, and relies on ``min_lease_time`` to keep the slot occupied for the
+    rest of the period.
+    """
 
     def __init__(
         self, kind: type[E], coordinator: AnyCoordinator, at_most: int, per: Seconds | None, wait_time: Seconds | None
@@ -51,16 +55,17 @@ class _Electors(Generic[E]):
     def current(self) -> E:
         if self._too_large_for_a_store and not self._coordinator.promises.raft_group:
             raise UsageError(
-                f"on a store, a Limit with per= admits at most {STORE_RATE_MAX} callers in each period",
+                f"on a store, a Limit with per= allows at most {STORE_RATE_MAX} calls per period",
                 "choose a shorter period, such as at_most=100, per=360 for 1,000 an hour",
             )
         return self._paced if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
 
 
 def _owner() -> object:
-    """Return what enters and leaves a block: the frame of the ``with`` statement, or an exit stack.
+    """Return the owner of a ``with`` block: the frame that contains the statement, or the enclosing exit stack.
 
-    Each of them ends its blocks in reverse order. A thread or a task does not: its generators may take turns.
+    Frames and exit stacks always exit their blocks in reverse order. Threads and tasks do not, because generators can
+    interleave.
     """
     frame = sys._getframe(2)
     if frame.f_globals.get("__name__") == "contextlib" and isinstance(
@@ -70,60 +75,63 @@ def _owner() -> object:
     return frame
 
 
-class _Places(Generic[B]):
-    """The places that were taken, and by whom."""
+class _Slots(Generic[B]):
+    """The slots that are currently held through one limit object, each with the owner of its ``with`` block."""
 
     def __init__(self) -> None:
         self._taken: list[tuple[object, B]] = []
         self._unclaimed = 0
         self._change = threading.RLock()
 
-    def add(self, owner: object, place: B) -> None:
+    def add(self, owner: object, slot: B) -> None:
         with self._change:
-            self._taken.append((owner, place))
+            self._taken.append((owner, slot))
 
-    def discard(self, place: B) -> None:
+    def discard(self, slot: B) -> None:
         with self._change:
-            self._taken = [each for each in self._taken if each[1] is not place]
+            self._taken = [each for each in self._taken if each[1] is not slot]
 
     def take(self, owner: object, ended: list[list[B]]) -> None:
-        """Append the list of places to end to ``ended``: the newest one of ``owner``.
+        """Remove the slots that should now be released, and append them to ``ended`` as one list.
 
-        A caller that leaves from another function than it entered has none. Its place ends when no block is open any more. If a signal
-        handler interrupts this method and ``ended`` is still empty, nothing has changed.
+        Normally that is the newest slot of ``owner``. If a block is exited from a different function than the one that
+        entered it, its slot cannot be identified, and is released once no block is open. If a signal handler interrupts
+        this method while ``ended`` is still empty, nothing has changed.
         """
         with self._change:
             taken = list(self._taken)
             own = [index for index, (each, _) in enumerate(taken) if each is owner]
-            places = [taken.pop(own[-1])[1]] if own else []
+            slots = [taken.pop(own[-1])[1]] if own else []
             unclaimed = self._unclaimed + (not own)
             if unclaimed >= len(taken):
-                places += [place for _, place in taken]
+                slots += [slot for _, slot in taken]
                 taken, unclaimed = [], 0
-            ended += [places]
+            ended += [slots]
             self._taken, self._unclaimed = taken, unclaimed
 
 
 class Limit:
-    """Limit concurrency or a rate across all processes: ``with limit:`` or ``@limit``. One object serves many threads.
+    """A concurrency limit or rate limit across all processes. Use it as ``with limit:`` or ``@limit``, from any thread.
 
-    Without ``per``, at most ``at_most`` callers are inside concurrently. With ``per``, at most ``at_most`` enter within any period of
-    that length, however long they stay. The block then holds no lease, and the one that ``with`` returns is already released.
+    Without ``per``, at most ``at_most`` blocks run concurrently. With ``per``, at most ``at_most`` blocks start within
+    any period of that length, regardless of how long they run. A rate-limited block does not hold a lease, so the one
+    that ``with`` returns has already been released.
 
-    Enter and leave in one ``with`` statement or exit stack. Otherwise a place stays taken until no block of this object is open.
-    Under a time limit that raises from a signal handler, prefer ``@limit``: ``with limit:`` keeps its place if the exception arrives
-    just before the first instruction of ``__exit__``.
+    Enter and exit the limit with a ``with`` statement or an exit stack. Otherwise its slot stays occupied until no
+    block of this object is open. If you use timeouts that raise from a signal handler, prefer ``@limit``, because
+    ``with limit:`` keeps its slot if the exception arrives just before ``__exit__`` starts.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
-        name: what is limited, such as ``api/stripe``. All callers with one name should pass the same numbers.
-        at_most: 1 to 1,024. With ``per`` on a store, up to 256.
-        per: seconds or a ``timedelta``, up to 7 days. Each entry costs two requests, so this suits tens of calls per second.
-        wait_time: how long to wait for a place. The default is 30 seconds plus ``per``.
+        name: identifies the limit, such as ``api/stripe``. Use the same numbers everywhere for one name.
+        at_most: 1 to 1,024, or up to 256 when using ``per`` on a store.
+        per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs two backend
+            requests, so this is suitable for tens of calls per second.
+        wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``.
 
     Raises:
-        NotLeaderError: on entry, if no place was free in time.
-        LeaseLostError: on exit, if the place was lost meanwhile. With ``per``, that can only happen on entry.
+        NotLeaderError: on entry, if no slot became free in time.
+        LeaseLostError: on exit, if the slot's lease was lost. With ``per``, this can only happen on entry.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -144,10 +152,10 @@ class Limit:
     ) -> None:
         self._electors = _Electors(LeaderGroupElector, coordinator, at_most, per, wait_time)
         self._name = name
-        self._places: _Places[Leading[Lease]] = _Places()
+        self._slots: _Slots[Leading[Lease]] = _Slots()
 
     def __call__(self, function: F) -> F:
-        """Raises UsageError for a coroutine function, which would run after the place was given back. Use ``AsyncLimit`` for it."""
+        """Apply the limit to a plain function. A coroutine function raises UsageError; use ``AsyncLimit`` for it."""
         check_sync(function)
 
         @functools.wraps(function)
@@ -164,28 +172,28 @@ class Limit:
                 return lease
         lease = body.__enter__()
         try:
-            self._places.add(_owner(), body)
+            self._slots.add(_owner(), body)
             return lease
         except BaseException:
-            # A signal handler has raised. ``body`` releases its lease when it becomes unreachable.
-            self._places.discard(body)
+            # A signal handler raised an exception. ``body`` releases its lease when it is garbage-collected.
+            self._slots.discard(body)
             raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         ended: list[list[Leading[Lease]]] = []
         try:
-            self._places.take(_owner(), ended)
+            self._slots.take(_owner(), ended)
         finally:
             if not ended:
-                # A signal handler has raised.
-                self._places.take(_owner(), ended)
+                # A signal handler interrupted the first call, so repeat it.
+                self._slots.take(_owner(), ended)
         with ExitStack() as ending:
-            for place in ended[0]:
-                ending.callback(place.__exit__, kind, error, trace)
+            for slot in ended[0]:
+                ending.callback(slot.__exit__, kind, error, trace)
 
 
 class AsyncLimit:
-    """``Limit`` for tasks: ``async with limit:``, or ``@limit`` above a coroutine function."""
+    """The asyncio version of ``Limit``. Use it as ``async with limit:``, or as ``@limit`` on a coroutine function."""
 
     def __init__(
         self,
@@ -198,10 +206,10 @@ class AsyncLimit:
     ) -> None:
         self._electors = _Electors(AsyncLeaderGroupElector, coordinator, at_most, per, wait_time)
         self._name = name
-        self._places: _Places[AsyncLeading[AsyncLease]] = _Places()
+        self._slots: _Slots[AsyncLeading[AsyncLease]] = _Slots()
 
     def __call__(self, function: F) -> F:
-        """Raises UsageError for a plain function. Use ``Limit`` for it."""
+        """Apply the limit to a coroutine function. Raises UsageError for a plain function, which needs ``Limit``."""
         check_async(function)
 
         @functools.wraps(function)
@@ -211,7 +219,7 @@ class AsyncLimit:
                 async with self if self._electors.limits_rate else body:
                     return await function(*args, **kwargs)
             except BaseException:
-                # A signal handler may have raised at the first instruction of ``__aexit__``.
+                # A signal handler may have raised before ``__aexit__`` could release the lease.
                 body._abort()
                 raise
 
@@ -224,25 +232,25 @@ class AsyncLimit:
                 async with body as lease:
                     return lease
             lease = await body.__aenter__()
-            self._places.add(_owner(), body)
+            self._slots.add(_owner(), body)
             return lease
         except BaseException:
-            # A signal handler may have raised after the grant.
-            self._places.discard(body)
+            # A signal handler may have raised after the lease was acquired.
+            self._slots.discard(body)
             body._abort()
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         ended: list[list[AsyncLeading[AsyncLease]]] = []
         try:
-            self._places.take(_owner(), ended)
+            self._slots.take(_owner(), ended)
             async with AsyncExitStack() as ending:
-                for place in ended[0]:
-                    ending.push_async_callback(place.__aexit__, kind, error, trace)
+                for slot in ended[0]:
+                    ending.push_async_callback(slot.__aexit__, kind, error, trace)
         except BaseException:
-            # A signal handler may have raised.
+            # A signal handler may have interrupted the code above, so make sure that the slots are released.
             if not ended:
-                self._places.take(_owner(), ended)
-            for place in ended[0]:
-                place._abort()
+                self._slots.take(_owner(), ended)
+            for slot in ended[0]:
+                slot._abort()
             raise

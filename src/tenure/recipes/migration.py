@@ -1,4 +1,4 @@
-"""Run something once. ``MigrationGate``, its asyncio form and the command ``tenure once`` share the steps in ``_Gate``."""
+"""Runs a task once across all processes. Shared by ``MigrationGate``, ``AsyncMigrationGate`` and ``tenure once``."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ RECORD_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Migrated:
-    """This call ran the migration, and it is recorded as done.
+    """This call ran the migration and recorded it as done.
 
     Attributes:
-        id: of the migration.
-        token: the fencing token that it ran under.
-        seconds: how long it ran.
+        id: the migration's id.
+        token: the fencing token of the lease under which it ran.
+        seconds: how long it took.
     """
 
     id: str
@@ -44,7 +44,7 @@ class Migrated:
 
 @dataclass(frozen=True, slots=True)
 class AlreadyApplied:
-    """The migration was done before, or by another process while this one waited."""
+    """The migration had already been applied, possibly by another process while this one was waiting."""
 
     id: str
     applied: ClassVar[bool] = True
@@ -52,11 +52,11 @@ class AlreadyApplied:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The migration failed, or nobody knows whether it is done. The next call tries again.
+    """The migration failed, or its status could not be determined. The next call tries again.
 
     Attributes:
-        id: of the migration.
-        cause: what was raised: by the migration, by ``is_applied``, or by the raft group.
+        id: the migration's id.
+        cause: the exception from the migration, from ``is_applied``, or from the backend.
     """
 
     id: str
@@ -66,13 +66,13 @@ class Failed:
 
 MigrationOutcome: TypeAlias = Migrated | AlreadyApplied | Skipped | Failed
 
-"""How a migration ended, made for ``match``. ``outcome.applied``: whether the program may go on."""
+"""The result of ``MigrationGate.run``. Check ``outcome.applied`` to see whether it is safe to continue."""
 
 _OPTIONS = ElectionOptions(wait_time=600.0, auto_extend=True)
 
 
 class _Gate(ABC):
-    """The steps of a migration. A subclass says how to call: by blocking, or by awaiting."""
+    """The logic of a migration gate. Subclasses provide either blocking or asyncio calls."""
 
     _coordinator: AnyCoordinator
     _elector: Any
@@ -101,7 +101,7 @@ class _Gate(ABC):
     async def _lead(self, name: str, action: Callable[[], Any]) -> results.RunResult[MigrationOutcome]: ...
 
     async def _record(self, key: str, lease: Any) -> None:
-        """Record that the work is done. Giving up would let the next process repeat it, so this waits for an outage to end."""
+        """Record that the migration is done, retrying timeouts so that the next process does not repeat it."""
         clock, value = self._coordinator.blocking.monotonic, record_value(lease.node_id)
         until = clock() + lease.lease_time
         while True:
@@ -117,7 +117,7 @@ class _Gate(ABC):
     async def _run(
         self, id: str, migrate: Callable[[], object], is_applied: Callable[[], object] | None, *, again: bool = False
     ) -> MigrationOutcome:
-        """``again``: only a record that is written from now on counts."""
+        """Run the migration unless it is done. With ``again``, an existing completion record is ignored."""
         key, records = record_key(id), self._coordinator.records
         old_version = 0
 
@@ -137,8 +137,8 @@ class _Gate(ABC):
                 await self._record(key, lease)
             elif not await applied():
                 raise CoordinationError(
-                    f"{id!r} ended, and is_applied() still says that it is not done",
-                    "let the migration write its marker",
+                    f"the migration {id!r} finished, but is_applied() still returns False",
+                    "make the migration write the marker that is_applied checks",
                 )
             return Migrated(id, lease.token, clock() - began)
 
@@ -150,13 +150,14 @@ class _Gate(ABC):
             needs_disk, promises = is_applied is None and not self._allow_ephemeral, self._coordinator.promises
             if needs_disk and promises.records == "may_lose_writes":
                 raise UsageError(
-                    f"{promises.store} may forget that {id!r} is done, in a restart or a failover",
-                    "accept that it may run again (--allow-ephemeral, or allow_ephemeral=True), or give is_applied",
+                    f"{promises.store} may lose the record that {id!r} is done in a restart or a failover",
+                    "pass is_applied, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
                 )
             if needs_disk and promises.raft_group and (await self._call(self._coordinator.status)).ephemeral:
                 raise UsageError(
-                    f"the nodes are ephemeral: when they all restart, they forget that {id!r} is done",
-                    "give them a data directory, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
+                    f"the Raft nodes are ephemeral, so the record that {id!r} is done is lost if they all restart",
+                    "give them a data directory, or accept that it may run again "
+                    "(--allow-ephemeral, or allow_ephemeral=True)",
                 )
             ended = await self._lead(self._name or id, action)
             if isinstance(ended, Skipped):
@@ -169,22 +170,25 @@ class _Gate(ABC):
 
 
 class MigrationGate(_Gate):
-    """Run each migration once, whichever of many processes comes first; the others wait until it is done.
+    """Runs each migration once, in whichever process gets there first, while the others wait for it to finish.
 
-    The lease keeps two processes from migrating at the same time; a record, written under the lease's token, says what is done.
-    Both are those of the command ``tenure once ID``, so one may wait for the other.
+    A lease keeps two processes from migrating concurrently, and a record written under that lease marks the migration
+    as done. The command ``tenure once ID`` uses the same lease and record, so you can mix the two.
 
-    A process can die after its last step and before the record is written. So a migration must be safe to repeat, or keep a marker of its
-    own in its transaction: see ``is_applied``.
+    A process can die after the migration has finished but before the record is written. A migration must therefore
+    either be safe to repeat, or write its own marker in its transaction (see ``is_applied`` in ``run``).
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
-        options: by default a caller waits up to 600 s for others, and the lease of 60 s is renewed while the migration runs.
-            ``free_early`` is always False: after a killed or interrupted migration, the next process waits until the lease is over.
-        name: one name for all migrations of this gate, of which only one runs at a time then. None: each migration's own id.
-        allow_ephemeral: accept nodes that keep nothing on disk, or a store whose records may go back. Then a migration may run again.
+        options: by default, wait up to 600 s for other processes, and use a 60 s lease that is renewed while the
+            migration runs. ``free_early`` is always False, so after a killed or interrupted migration the next process
+            waits for the lease to expire.
+        name: a lease name shared by all migrations of this gate, so that only one runs at a time. By default each
+            migration uses its own id.
+        allow_ephemeral: allow Raft nodes without a data directory, or a store that may lose writes. A migration may
+            then run again.
 
-    Source: the migration gate of bluetape4k-leader's examples.
+    Source: the migration gate in the examples of bluetape4k-leader.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -201,19 +205,23 @@ class MigrationGate(_Gate):
     def run(
         self, id: str, migrate: Callable[[], object], is_applied: Callable[[], bool] | None = None
     ) -> MigrationOutcome:
-        """Run ``migrate()`` unless the migration is done.
+        """Call ``migrate()`` unless the migration has already been applied.
 
         Args:
-            id: what is to be done once, such as ``schema-v3``: 1 to 250 characters, as in a name.
-            migrate: does all of it, and raises if it cannot.
-            is_applied: says whether it is done, from a marker that ``migrate`` writes itself, best in the migration's own transaction.
-                It is called before the name is acquired, while it is held, and after the migration. None: a record of the raft group.
+            id: identifies the migration, such as ``schema-v3``. It must be a valid lease name of at most 250
+                characters.
+            migrate: performs the whole migration, and raises an exception if it fails.
+            is_applied: returns whether the migration is done, by checking a marker that ``migrate`` writes, ideally in
+                the same transaction. It is called before and after acquiring the lease, and again after the migration.
+                By default, tenure keeps its own record in the backend.
 
         Returns:
-            ``Migrated``, ``AlreadyApplied``, ``Skipped`` or ``Failed``. A marker that cannot be read is ``Failed``, never "not applied".
+            ``Migrated``, ``AlreadyApplied``, ``Skipped`` or ``Failed``. If the marker cannot be read, the result is
+            ``Failed`` and the migration is not started.
 
         Raises:
-            UsageError: a bad id, something else than a function, or ephemeral nodes without ``is_applied`` or ``allow_ephemeral``.
+            UsageError: an argument is invalid, or the backend may lose its records and neither ``is_applied`` nor
+                ``allow_ephemeral`` was passed.
         """
         check_sync(migrate)
         check_sync(is_applied or bool)
@@ -234,14 +242,14 @@ class MigrationGate(_Gate):
 
 
 class AsyncMigrationGate(_Gate):
-    """Run each migration once, with coroutine functions: ``await gate.run("schema-v3", migrate)``. See ``MigrationGate``."""
+    """The asyncio version of ``MigrationGate``: ``await gate.run("schema-v3", migrate)``."""
 
     _elector: AsyncLeaderElector
 
     async def run(
         self, id: str, migrate: Callable[[], Awaitable[object]], is_applied: Callable[[], Awaitable[bool]] | None = None
     ) -> MigrationOutcome:
-        """Run ``await migrate()`` unless the migration is done. See ``MigrationGate.run``."""
+        """Await ``migrate()`` unless the migration has already been applied. See ``MigrationGate.run``."""
         check_async(migrate)
         check_async(is_applied or migrate)
         return await self._run(id, migrate, is_applied)
@@ -258,31 +266,31 @@ class AsyncMigrationGate(_Gate):
 
 
 def record_value(node_id: str) -> bytes:
-    """Return what the record of a finished migration holds."""
+    """Return the value of the record that marks a migration as done."""
     return json.dumps({"done_by": node_id}).encode()
 
 
 def record_key(id: str) -> str:
-    """Return the key of the record that says ``id`` is done. Raises UsageError for a bad id."""
+    """Return the key of the record that marks a migration as done. Raises UsageError if the id is invalid."""
     arguments.name(id)
     if len(id) > NAME_MAX_BYTES - len(_PREFIX):
         raise UsageError(
-            f"{id!r} has {len(id)} characters, and the record that says it is done adds {len(_PREFIX)}",
+            f"the migration id {id!r} is too long ({len(id)} characters)",
             f"use at most {NAME_MAX_BYTES - len(_PREFIX)} characters",
         )
     return _PREFIX + id
 
 
 def _version(id: str, record: Record | None) -> int:
-    """Return 0 if there is no record. Raises CoordinationError if tenure did not write it."""
+    """Return the record's version, or 0 if it is None. Raises CoordinationError if it has an unexpected format."""
     if record is None:
         return 0
     try:
         json.loads(record.value)["done_by"]
     except (ValueError, TypeError, KeyError):
         raise CoordinationError(
-            f"the record {record_key(id)!r} does not say whether {id!r} is done",
-            "delete the record if it is not, and try again",
+            f"the record {record_key(id)!r} has an unexpected format, so it is unknown whether {id!r} is done",
+            "if the migration has not been applied, delete the record and try again",
         ) from None
     return record.version
 
@@ -292,11 +300,11 @@ def _outcome(id: str, ended: results.RunResult[MigrationOutcome]) -> MigrationOu
         case results.Elected(value=outcome):
             return outcome
         case results.LeaseLost(value=Migrated() | AlreadyApplied() as outcome):
-            # The lease ended after the marker was written.
+            # The lease was only lost after the migration had been marked as done.
             return outcome
         case results.LeaseLost(cause=cause, reason=reason, detail=detail):
             text = f"the lease was lost while {id!r} ran: {reason} ({detail})"
-            lost = LeaseLostError(text, "another process may be at it now", reason=reason)
+            lost = LeaseLostError(text, "another process may be running the migration now", reason=reason)
             lost.__cause__ = cause
             return Failed(id, lost)
         case results.ActionFailed(cause=cause):

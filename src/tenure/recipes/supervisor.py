@@ -1,4 +1,4 @@
-"""One loop for each key, such as a tenant or a partition, each in one process of all."""
+"""Runs one worker loop per key, such as a tenant or a partition, with each key served by a single process."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
-from tenure.core.lease import note_end
+from tenure.core.lease import mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
-from tenure.core.runtime.forks import ending_children, this_process
+from tenure.core.runtime.forks import exit_forked_child, this_process
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.core.values import Record
 from tenure.electors import context
@@ -32,18 +32,19 @@ log = logging.getLogger(__name__)
 W = TypeVar("W", bound=Callable[[str], object])
 Keys = str | Callable[[], Iterable[str]]
 
-# The pause after a failed refresh doubles up to this.
+# The maximum backoff after a failed refresh.
 RETRY_MAX_S: Final = 8.0
 _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
-# The supervisor that has called the present code.
+# The supervisor whose callback is currently running, so that ``close`` can avoid waiting for itself.
 _calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
 
 
 def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
-    """Which keys this process serves. All processes that see the same lists agree, and their shares differ by one key at most.
+    """Return the keys that the process ``me`` should serve.
 
-    Each key goes to the process with the highest hash of both that has room left. So few keys move when a process comes or goes.
-    Source: rendezvous hashing (Thaler and Ravishankar, 1998), with bounded loads.
+    Processes that see the same lists compute the same assignment, and their shares differ by at most one key. Each key
+    goes to the process with the highest hash of (process, key) that still has capacity, so few keys move when a process
+    joins or leaves. Source: rendezvous hashing (Thaler and Ravishankar, 1998), with bounded loads.
     """
     wanted = sorted(keys)
     least, left_over = divmod(len(wanted), max(1, len(processes)))
@@ -60,28 +61,30 @@ def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[st
 
 
 class _Worker(Protocol):
-    """The task or the thread of one key."""
+    """The task or thread that serves one key."""
 
     def cancel(self) -> object: ...
     def done(self) -> bool: ...
 
 
 class _SupervisorBase(ABC, Generic[W]):
-    """The steps that both kinds share. A subclass says how to start a worker and how to wait.
+    """The logic that the blocking and asyncio supervisors share. Subclasses start the workers and wait for them.
 
     Args:
-        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``, or their twins in ``tenure.aio``.
-        keys: a function that returns the keys that are wanted now; or the key of a record of the coordinator, with a JSON list of them.
-        work: called with a key, again and again, for as long as this process leads ``<name>/<key>``. If it raises, that is logged, and it
-            is called again after ``pause``. Other keys are not affected.
-        name: begins the names that are led.
-        spread: share the keys evenly among the live processes, up to 1,024. Otherwise whoever comes first serves a key.
-        refresh: seconds after which the keys, and the processes that share them, are read again.
-        pause: seconds between two calls of ``work`` for one key.
-        options: ``lease_time`` counts, 10 s by default: a process whose death nobody notices is replaced after it.
+        coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
+        keys: a function that returns the current keys, or the key of a record that contains them as a JSON list.
+        work: called repeatedly with a key while this process holds the lease ``<name>/<key>``. If it raises, the
+            exception is logged and it is called again after ``pause``. Other keys are not affected.
+        name: the prefix of the lease names.
+        spread: distribute the keys evenly among the running processes (at most 1,024). Otherwise each key is served by
+            the first process that acquires it.
+        refresh: how often to reload the keys and the list of processes, in seconds.
+        pause: seconds between two calls of ``work`` for the same key.
+        options: the options for each key's latch. ``lease_time`` (10 s by default) determines how soon a crashed
+            process is replaced.
 
     Raises:
-        UsageError: a bad argument.
+        UsageError: an argument is invalid.
     """
 
     def __init__(
@@ -98,7 +101,8 @@ class _SupervisorBase(ABC, Generic[W]):
     ) -> None:
         if not isinstance(keys, str) and (not callable(keys) or inspect.iscoroutinefunction(keys)):
             raise UsageError(
-                f"keys is {type(keys).__name__}", "give a plain function that returns keys, or the key of a record"
+                f"keys must be a plain function or a string, got {type(keys).__name__}",
+                "pass a function that returns the keys, or the key of a record that lists them",
             )
         if isinstance(keys, str):
             arguments.name(keys, "keys")
@@ -112,9 +116,9 @@ class _SupervisorBase(ABC, Generic[W]):
         self._pause = arguments.limit_s(pause, "pause")
         require_one_leader(options, "each name of a supervisor")
         self._options = options
-        # The newest list that could be read. Without one, this process cannot serve a share.
+        # The keys from the last successful refresh. Until there is one, this process does not take part.
         self._wanted: set[str] | None = None
-        # Each process that shares the keys holds one slot of this name. A dead one loses it together with its keys.
+        # With ``spread``, every participating process holds one slot of this lease, which serves as the member list.
         self._group = f"{name}:processes"
         self._membership: context.AnyLease | None = None
 
@@ -124,16 +128,17 @@ class _SupervisorBase(ABC, Generic[W]):
 
     @abstractmethod
     async def _join(self, workers: list[Any]) -> None:
-        """Wait until the workers have ended."""
+        """Wait for the workers to finish."""
 
     @abstractmethod
     async def _call(self, key: str) -> None:
         """Call the work once."""
 
     async def _supervise(self, coordinator: Any, sleep: Callable[[float], object]) -> None:
-        """Keep a worker for each key of this process. ``sleep`` ends this by raising, or by returning True."""
+        """Keep a worker running for each of this process's keys, until ``sleep`` raises or returns True."""
         serving: dict[str, _Worker] = {}
-        # Cancel a worker only once. A second cancellation would end a task's wait for its work.
+        # Cancelled workers are tracked separately, because cancelling a task again would stop it from waiting for its
+        # work.
         leaving: dict[str, _Worker] = {}
         pause_s = self._refresh
         try:
@@ -150,14 +155,15 @@ class _SupervisorBase(ABC, Generic[W]):
                         serving[key] = self._begin(key)
                     pause_s = self._refresh
                 except Exception as error:
-                    # An outage, or the system has no thread left. What runs goes on: its leases decide.
+                    # The backend is unavailable, or no thread could be started. Running workers continue while their
+                    # leases last.
                     pause_s = max(self._refresh, min(2 * pause_s, RETRY_MAX_S))
                     self._retry(error, pause_s)
                 if await settled(sleep(pause_s)):
                     break
         finally:
             if self._membership is not None:
-                self._membership.release_soon()
+                self._membership._release_soon()
                 self._membership = None
             for worker in serving.values():
                 worker.cancel()
@@ -174,8 +180,8 @@ class _SupervisorBase(ABC, Generic[W]):
             self._membership = await settled(joining)
             if self._membership is None:
                 return set()
-            # No work runs under it, so a coordinator that closes need not wait.
-            self._membership.lost.on_set(self._membership.release_soon)
+            # No work runs under this lease, so release it as soon as the coordinator starts closing.
+            self._membership.lost.on_set(self._membership._release_soon)
         group = await settled(coordinator.group_state(self._group))
         return share_of(str(self._membership.slot), [str(each.slot) for each in group.leaders], self._wanted)
 
@@ -183,26 +189,26 @@ class _SupervisorBase(ABC, Generic[W]):
         try:
             found = self._keys() if callable(self._keys) else json.loads(record.value) if record else ()
             if isinstance(found, (str, bytes)):
-                raise UsageError(f"the keys are one text, {found!r}", "give a list of keys")
+                raise UsageError(f"the keys must be a list, got the string {found!r}", "return or store a list of keys")
             self._wanted = set(found)
         except Exception as error:
             self._retry(error, self._refresh)
 
     async def _serve(self, lead: Callable[[str], object], key: str) -> None:
-        """Lead the key's name. If this ends while the key is wanted, the next refresh starts another worker."""
+        """Compete for the key's lease and run its work. If this returns early, the next refresh starts a new worker."""
         try:
             await settled(lead(f"{self._name}/{key}"))
         except Exception:
             self._failed(key, self._refresh)
 
     async def _repeat(self, latch: LeaderLatch | AsyncLeaderLatch, key: str, sleep: Callable[[float], object]) -> None:
-        # The work may swallow its cancellation, or raise another error in its place.
+        # Check the lease on each iteration, because the work may swallow a cancellation or turn it into another error.
         while (lease := latch.lease) is not None:
             try:
                 await self._call(key)
             except Exception as error:
                 if not latch.is_leader:
-                    note_end(error, lease)
+                    mark_if_interrupted(error, lease)
                 self._failed(key, self._pause)
             if latch.is_leader and await settled(sleep(self._pause)):
                 break
@@ -215,9 +221,10 @@ class _SupervisorBase(ABC, Generic[W]):
 
 
 class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
-    """One task for each key, each in one process of all: ``await AsyncSupervisor(coordinator, keys, work).run()``.
+    """Runs one task per key, with each key served by a single process.
 
-    ``work`` is a coroutine function. It is cancelled when its lease is lost or its key is no longer wanted.
+    Use it as ``await AsyncSupervisor(coordinator, keys, work).run()``. ``work`` is a coroutine function, and is
+    cancelled when its lease is lost or its key is removed.
 
     >>> import asyncio, tenure
     >>> async def main() -> None:
@@ -227,7 +234,8 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
     ...             running.cancel()
     ...     served = set()
     ...     async with tenure.aio.local() as coordinator:
-    ...         running = asyncio.create_task(tenure.aio.Supervisor(coordinator, lambda: ["acme", "globex"], serve).run())
+    ...         supervisor = tenure.aio.Supervisor(coordinator, lambda: ["acme", "globex"], serve)
+    ...         running = asyncio.create_task(supervisor.run())
     ...         await asyncio.wait([running])
     ...         print(sorted(served))
     >>> asyncio.run(main())
@@ -248,21 +256,21 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
         return self._closing
 
     def start(self) -> None:
-        """Begin ``run`` in a task of the running loop. Raises UsageError if it was started before."""
+        """Call ``run`` in a background task on the running loop. Raises UsageError if already started."""
         check_async(self._work)
         if self._task is not None:
-            raise UsageError("this supervisor was started before", "make another one")
+            raise UsageError("this supervisor has already been started", "create a new supervisor")
         self._task = asyncio.get_running_loop().create_task(self.run(), name=f"tenure {self._name}")
 
     async def close(self) -> None:
-        """Cancel the task of ``start``, and wait until all work has ended and its names are released. Idempotent."""
+        """Cancel the background task, and wait until all work has finished and its leases are released. Idempotent."""
         if self._task is not None:
             if not self._closing:
                 self._closing = self._task.cancel()
             await asyncio.wait({self._task})
 
     async def run(self) -> None:
-        """Serve the keys until the caller is cancelled or the coordinator closes. That cancels all work and releases its names."""
+        """Serve the keys until cancelled or the coordinator closes, then cancel all work and release its leases."""
         check_async(self._work)
         await self._supervise(self._coordinator.aio, asyncio.sleep)
 
@@ -280,10 +288,11 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
 
 
 class Supervisor(_SupervisorBase[Callable[[str], object]]):
-    """One thread for each key, each in one process of all. Use it in a ``with``, or call ``start`` and ``close``.
+    """Runs one thread per key, with each key served by a single process.
 
-    A function cannot be cancelled. Let ``work`` return often, or call ``tenure.assert_leader()`` in it: a key passes on only after its work
-    has returned.
+    Use it as a context manager, or call ``start`` and ``close``. A running function cannot be cancelled, and a key is
+    only handed over once ``work`` has returned, so ``work`` should return frequently or call
+    ``tenure.assert_leader()``.
 
     >>> import threading, tenure
     >>> served, enough = set(), threading.Event()
@@ -310,18 +319,18 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         return self.started and self._closed.is_set()
 
     def start(self) -> None:
-        """Begin to serve the keys, in the background. Raises UsageError if it was started before."""
+        """Start serving the keys in the background. Raises UsageError if already started."""
         check_sync(self._work)
         if self._thread is not None:
-            raise UsageError("this supervisor was started before", "make another one")
+            raise UsageError("this supervisor has already been started", "create a new supervisor")
         self._closed, self._started_in = threading.Event(), this_process()
         self._thread = threading.Thread(target=self._run, name=f"tenure-{self._name}", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Serve no key any more: waits until the work that runs has returned, and gives its names back. Idempotent.
+        """Stop serving keys, wait for running calls of ``work`` to return, and release the leases. Idempotent.
 
-        It does not wait if ``work`` or ``keys`` calls it.
+        It does not wait when called from ``work`` or ``keys``.
         """
         if self._thread is not None and self._started_in is this_process():
             self._closed.set()
@@ -349,7 +358,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
             thread.join()
 
     async def _call(self, key: str) -> None:
-        with ending_children():
+        with exit_forked_child():
             self._work(key)
 
 
@@ -377,7 +386,7 @@ class _Thread(threading.Thread):
         try:
             self._latch.run(name, self._repeat)
         except UsageError:
-            # A latch that was closed first refuses to start.
+            # ``cancel`` may have closed the latch before it started, in which case this error is expected.
             if not self._stopped.is_set():
                 raise
 

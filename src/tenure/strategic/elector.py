@@ -1,4 +1,4 @@
-"""Strategic electors: all candidates for a name are compared, and the one that a strategy elects leads."""
+"""Strategic electors, which register as candidates and let a strategy choose the leader among them."""
 
 from __future__ import annotations
 
@@ -32,28 +32,30 @@ SLACK_S: Final = 5.0
 
 
 class _Candidacies:
-    """The registrations of one elector and its tenants' twins, by stored name. Safe between threads.
+    """The candidate registrations that an elector shares with its ``for_tenant`` copies. Thread-safe.
 
-    Only the ``NAMES_KEPT`` names used last stay registered: an elector may have a name for each order. ``wait_s`` is how long a run may
-    wait for a name; none is withdrawn before that.
+    Only the ``NAMES_KEPT`` most recently used names stay registered, because an application may use a new name for
+    every order, for example. A registration is never withdrawn within ``wait_s`` of its last use, since a run may still
+    be waiting for it.
     """
 
     def __init__(self, wait_s: float) -> None:
         self._lock = threading.Lock()
         self._by_name: dict[str, Candidacy] = {}
-        # In the order of their last use. Infinite: kept until the elector is closed.
+        # Last use of each name, oldest first. Infinity means that the name stays registered until the elector is
+        # closed.
         self._used_at: dict[str, float] = {}
         self._wait_s = wait_s
         self.closed = False
 
     def use(self, full_name: str, *, keep: bool) -> bool:
-        """Note that the name is used; ``keep`` it registered from now on. Return whether the elector is a candidate for it.
+        """Record a use of the name, and return whether it is already registered. ``keep`` exempts it from eviction.
 
         Raises:
             UsageError: the elector is closed.
         """
         if self.closed:
-            raise UsageError(f"{full_name!r}: this elector is closed", "make another one")
+            raise UsageError(f"{full_name!r}: this elector is closed", "create a new elector")
         with self._lock:
             self._used_at[full_name] = max(self._used_at.pop(full_name, 0.0), inf if keep else boot_clock())
             return full_name in self._by_name
@@ -62,7 +64,7 @@ class _Candidacies:
         with self._lock:
             kept = candidacy if self.closed else self._by_name.setdefault(full_name, candidacy)
             withdrawn = self._take_unused()
-        # Another caller was first: one registration is enough for both.
+        # Drop the new registration if another thread registered the name first, or if the elector was closed.
         if kept is not candidacy or self.closed:
             withdrawn.append(candidacy)
         for each in withdrawn:
@@ -87,7 +89,7 @@ class _Candidacies:
 
 
 class CandidateMixin(ElectorBase):
-    """The part that both strategic electors share."""
+    """Shared code of the blocking and asyncio strategic electors."""
 
     def __init__(
         self,
@@ -121,7 +123,7 @@ class CandidateMixin(ElectorBase):
         self._ttl = ttl
         self._claim_timeout = claim_timeout
         wait_s = arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000
-        # Shared with the twins that ``for_tenant`` makes.
+        # Shared with the copies that ``for_tenant`` creates.
         self._each_candidacies = PerProcess(functools.partial(_Candidacies, wait_s))
 
     @property
@@ -134,13 +136,14 @@ class CandidateMixin(ElectorBase):
 
     @property
     def node_id(self) -> str:
-        """The node id of this candidate. By default each forked worker has its own."""
+        """This candidate's node id. By default, each forked worker has its own."""
         return self._info.node_id if self._named else self._coordinator.node_id
 
     def close(self) -> None:
-        """Withdraw all candidacies, in the background. Idempotent.
+        """Unregister all of this elector's candidacies in the background. Closing twice is harmless.
 
-        Running actions go on. Runs that wait to be elected end within a second. Tenants' twins are closed, too.
+        Running actions continue, and runs that are waiting to be elected end within a second. Copies from
+        ``for_tenant`` are closed too.
         """
         self._candidacies.close()
 
@@ -154,50 +157,54 @@ class CandidateMixin(ElectorBase):
 
     def _new_run(self, name: str) -> ElectorRun[Any]:
         run = super()._new_run(name)
-        run.elective = True
+        run.strategic = True
         return run
 
 
 class StrategicLeaderElector(CandidateMixin, LeaderElector):
-    """Run a plain function only where its name is granted, and let a strategy choose among the candidates.
+    """Runs a function only if a strategy elects this process from among the registered candidates.
 
-    The elector becomes a candidate with its first run for a name, or with ``stand``. It remains one until you close it, or until it has
-    used 128 other names since; names given to ``stand`` stay. A run is granted the name if the strategy elects this candidate. If the
-    winner does not claim the name, the next candidate may.
+    The elector registers as a candidate on its first run for a name, or when you call ``stand``. It stays registered
+    until it is closed or has used 128 other names; names passed to ``stand`` are never dropped. If the elected
+    candidate does not acquire the lease in time, the next candidate may.
 
-    The arguments that are not listed here are those of ``LeaderElector``.
+    Arguments that are not listed here are those of ``LeaderElector``.
 
     Args:
-        options: ``wait_time`` includes the wait for this candidate's turn. A ``node_id`` function is called
-            once, here. Give each of several candidates in one process a node id of its own.
-        strategy: chooses the leader; None: ``FifoStrategy()``. Give all candidates of a name the same strategy.
-        weight, rank, metadata: describe this candidate: a finite weight of 0 or more, an int, a mapping that JSON can encode.
-        ttl: seconds, 0.1 to 7 days: how long a candidate remains registered after its process died. Renewed every third of it.
-        claim_timeout: seconds, 0 to 7 days. The k-th candidate behind the winner may claim the name k times this long after the
-            first candidate asked for the free name.
+        options: ``wait_time`` includes the wait for this candidate's turn. A ``node_id`` function is only called once,
+            by the constructor. Candidates in the same process need different node ids.
+        strategy: chooses the leader, and defaults to ``FifoStrategy()``. Use the same strategy for all candidates of a
+            name.
+        weight, rank, metadata: describe this candidate to the strategy. They are a finite number of at least 0, an
+            integer, and a JSON-serializable mapping.
+        ttl: how long a candidate stays registered after its process dies, in seconds (0.1 to 7 days). The registration
+            is renewed every ``ttl / 3`` seconds.
+        claim_timeout: seconds, 0 to 7 days. The candidate ranked k places behind the winner may acquire the lease k
+            times this long after the first attempt by any candidate.
 
     Raises:
-        UsageError: a bad argument.
+        UsageError: an argument is invalid.
 
     >>> import tenure
+    >>> from tenure.strategic import RankedStrategy
     >>> with tenure.local() as coordinator:
-    ...     with tenure.StrategicLeaderElector(coordinator, strategy=tenure.strategic.RankedStrategy(), rank=1) as elector:
+    ...     with tenure.StrategicLeaderElector(coordinator, strategy=RankedStrategy(), rank=1) as elector:
     ...         elector.run_if_leader("nightly-report", lambda: "done")
     'done'
     """
 
     def stand(self, name: str) -> None:
-        """Become a candidate for ``name`` without running anything, until the elector is closed.
+        """Register as a candidate for ``name`` until the elector is closed, without running anything.
 
         Raises:
-            UsageError: a bad name, or the elector is closed.
-            Unavailable: it did not happen.
-            Indeterminate: it may have happened.
+            UsageError: the name is invalid, or the elector is closed.
+            Unavailable: the candidate was not registered.
+            Indeterminate: the request timed out, and the candidate may have been registered.
         """
         self._stand(self._full_name(name), keep=True)
 
     def elect(self, name: str) -> ElectionResult:
-        """Show which candidate the strategy elects for ``name`` now, and why. Nothing changes. Raises UsageError, Unavailable."""
+        """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
         return self._coordinator.elect(self._full_name(name), self._strategy)
 
     def _stand(self, full_name: str, *, keep: bool = False) -> None:
@@ -216,9 +223,7 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
 
 
 class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
-    """Run a coroutine function only where its name is granted, and let a strategy choose among the candidates.
-
-    The arguments are those of ``StrategicLeaderElector``.
+    """The asyncio version of ``StrategicLeaderElector``, with the same arguments.
 
     >>> import asyncio, tenure
     >>> async def report() -> str:
@@ -232,11 +237,11 @@ class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
     """
 
     async def stand(self, name: str) -> None:
-        """Become a candidate for ``name`` without running anything. See ``StrategicLeaderElector.stand``."""
+        """Register as a candidate for ``name`` without running anything. See ``StrategicLeaderElector.stand``."""
         await self._stand(self._full_name(name), keep=True)
 
     async def elect(self, name: str) -> ElectionResult:
-        """Show which candidate the strategy elects for ``name`` now, and why. See ``StrategicLeaderElector.elect``."""
+        """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
         return await self._aio.elect(self._full_name(name), self._strategy)
 
     async def _stand(self, full_name: str, *, keep: bool = False) -> None:

@@ -1,6 +1,6 @@
-"""Scorers: functions that rate a candidate with a number. Higher is better.
+"""Scorers for ``ScoredStrategy``: functions that rate a candidate with a number, where higher is better.
 
-A scorer uses only its arguments, so every process computes the same number.
+A scorer must depend only on its arguments, so that every process computes the same score.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo
 from tenure.core.errors import UsageError
 
-# Called with a candidate and the cluster time in seconds.
+# A scorer takes a candidate and the current time in seconds on the backend's internal clock.
 Scorer: TypeAlias = Callable[[CandidateInfo, float], float]
 
 
 @dataclass(frozen=True)
 class SuccessRateScorer:
-    """Score the share of successful runs, between 0 and 1. Each candidate starts with one success and one failure, so a new one has
-    0.5.
+    """Scores a candidate by its fraction of successful runs, between 0 and 1.
+
+    One success and one failure are added to the counts, so a new candidate scores 0.5.
 
     >>> SuccessRateScorer()(CandidateInfo("a", success_count=8, failure_count=0), 0.0)
     0.9
@@ -34,8 +35,9 @@ class SuccessRateScorer:
 
 @dataclass(frozen=True)
 class IdleTimeScorer:
-    """Score the seconds since the candidate last began or ended work, or since it registered. The candidate that has rested longest
-    wins.
+    """Scores a candidate by the seconds since it last started work, finished work or registered.
+
+    The candidate that has been idle the longest wins.
 
     >>> IdleTimeScorer()(CandidateInfo("a", registered_at=10.0, last_start=20.0, last_completion=25.0), 60.0)
     35.0
@@ -48,11 +50,12 @@ class IdleTimeScorer:
 
 @dataclass(frozen=True)
 class RecentSuccessScorer:
-    """Score the success rate, halved with every ``half_life`` since the candidate last ended work. A candidate that never did has
-    0.
+    """Scores a candidate by its success rate, halved for every ``half_life`` since it last finished work.
+
+    A candidate that has never finished any work scores 0.
 
     Args:
-        half_life: seconds, above 0.
+        half_life: a positive number of seconds.
 
     >>> RecentSuccessScorer(half_life=60)(CandidateInfo("a", last_completion=40.0, success_count=8), 100.0)
     0.45
@@ -63,7 +66,7 @@ class RecentSuccessScorer:
     def __post_init__(self) -> None:
         if not _is_number(self.half_life) or not 0 < self.half_life <= sys.float_info.max:
             raise UsageError(
-                f"half_life={arguments.shown(self.half_life)} s is out of range", "give a number of seconds above 0"
+                f"half_life={arguments.shown(self.half_life)} s is out of range", "pass a positive number of seconds"
             )
 
     def __call__(self, candidate: CandidateInfo, cluster_time: float) -> float:
@@ -75,7 +78,7 @@ class RecentSuccessScorer:
 
 @dataclass(frozen=True)
 class WeightScorer:
-    """Score the candidate's own weight.
+    """Scores a candidate by its weight.
 
     >>> WeightScorer()(CandidateInfo("a", weight=2.5), 0.0)
     2.5
@@ -86,12 +89,12 @@ class WeightScorer:
 
 
 class WeightedScorer:
-    """Add other scorers' numbers, each multiplied by its factor.
+    """Combines other scorers into a weighted sum.
 
-    The numbers have different scales: rates are between 0 and 1, idle times are seconds. Choose the factors accordingly.
+    Choose the factors with the scorers' scales in mind: rates are between 0 and 1, while idle times are in seconds.
 
     Args:
-        parts: pairs ``(scorer, factor)``, at least one. Factors are finite numbers, and may be negative.
+        parts: one or more ``(scorer, factor)`` pairs. Factors must be finite, and may be negative.
 
     >>> WeightedScorer((WeightScorer(), 2.0), (SuccessRateScorer(), 10.0))(CandidateInfo("a", weight=3.0), 0.0)
     11.0
@@ -99,21 +102,21 @@ class WeightedScorer:
 
     def __init__(self, *parts: tuple[Scorer, float]) -> None:
         if not parts:
-            raise UsageError("WeightedScorer has no parts", "give (scorer, factor) at least once")
+            raise UsageError("WeightedScorer needs at least one scorer", "pass one or more (scorer, factor) pairs")
         for part in parts:
             if not isinstance(part, tuple) or len(part) != 2 or not is_scorer(part[0]):
                 raise UsageError(
-                    f"the part {part!r} of WeightedScorer is not (scorer, factor)", "give a callable and a number"
+                    f"WeightedScorer expects (scorer, factor) pairs, got {part!r}", "pass a callable and a number"
                 )
             if not _is_number(part[1]) or not abs(part[1]) <= sys.float_info.max:
                 raise UsageError(
                     f"the factor {arguments.shown(part[1])} of WeightedScorer is not a finite number",
-                    "give a number such as 0.5",
+                    "pass a number such as 0.5",
                 )
         self._parts = parts
 
     def __call__(self, candidate: CandidateInfo, cluster_time: float) -> float:
-        # Not ``sum``: it rounds differently from Python 3.12 on, and every process must get the same number.
+        # Avoid ``sum``, whose rounding changed in Python 3.12, because every process must compute the same score.
         total: float = 0
         for scorer, factor in self._parts:
             total += factor * scorer(candidate, cluster_time)
@@ -124,7 +127,7 @@ class WeightedScorer:
 
 
 def is_scorer(value: object) -> bool:
-    """Return whether this can score. A class cannot: somebody forgot its brackets."""
+    """Return whether ``value`` is callable and not a class, which would mean that it was never instantiated."""
     return callable(value) and not isinstance(value, type)
 
 

@@ -1,6 +1,7 @@
-"""Strategies: they choose the candidate that leads.
+"""The built-in strategies for choosing a leader among candidates.
 
-A strategy uses only the view that it gets. So all processes with the same view choose the same candidate, and can say why.
+A strategy depends only on the snapshot of candidates that it is given, so all processes with the same snapshot choose
+the same leader.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ _HASH_BYTES: Final = 8
 
 
 class _Scoring(ABC):
-    """Elects the candidate with the highest score. Of equal ones, the first to register wins."""
+    """Base class of strategies that elect the highest score. Ties go to the candidate that registered first."""
 
     def elect(self, candidates: Candidates, /) -> ElectionResult:
-        """Elect a candidate. ``eliminations`` names those whose score is no finite number, or whose scoring raised.
+        """Rank the candidates. Those whose scoring raises or is not a finite number are listed in ``eliminations``.
 
         >>> first, second = CandidateInfo("b", registered_at=1.0), CandidateInfo("a", registered_at=5.0)
         >>> FifoStrategy().elect(Candidates("job", 2, 9.0, 0, (first, second)))
@@ -44,9 +45,9 @@ class _Scoring(ABC):
                 eliminations[candidate.node_id] = why
             else:
                 scored.append((-score, candidate.registered_at, candidate.node_id))
-        # The view is in order of registration, also for candidates of the same millisecond.
+        # The sort is stable, so candidates that registered in the same millisecond stay in registration order.
         scored.sort(key=itemgetter(0, 1))
-        # ``0.0 - x`` shows no score as -0.0.
+        # Subtract from 0.0 instead of negating, so that a score of zero is not displayed as -0.0.
         scores = {node_id: 0.0 - negative for negative, _, node_id in scored}
         return ElectionResult(next(iter(scores), None), scores, eliminations)
 
@@ -55,9 +56,9 @@ class _Scoring(ABC):
 
 
 def _not_a_score(score: object) -> str:
-    """Return why this is no score, or an empty text."""
+    """Return why ``score`` is invalid, or an empty string if it is a finite number."""
     if isinstance(score, bool) or not isinstance(score, (int, float)):
-        return f"its score is {type(score).__name__}, no number"
+        return f"its score has type {type(score).__name__}, not a number"
     try:
         return "" if math.isfinite(score) else f"its score is {float(score)}"
     except OverflowError:
@@ -66,7 +67,7 @@ def _not_a_score(score: object) -> str:
 
 @dataclass(frozen=True)
 class FifoStrategy(_Scoring):
-    """Elect the candidate that registered first. Scores are ``-registered_at``."""
+    """Elects the candidate that registered first. Scores are ``-registered_at``."""
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
         return -candidate.registered_at
@@ -74,7 +75,7 @@ class FifoStrategy(_Scoring):
 
 @dataclass(frozen=True)
 class RankedStrategy(_Scoring):
-    """Elect the candidate with the lowest rank. Scores are ``-rank``."""
+    """Elects the candidate with the lowest rank. Scores are ``-rank``."""
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
         return -candidate.rank
@@ -82,10 +83,11 @@ class RankedStrategy(_Scoring):
 
 @dataclass(frozen=True)
 class RandomStrategy(_Scoring):
-    """Elect any candidate with the same chance. After every grant and every change of the candidates, a new draw decides.
+    """Elects a candidate uniformly at random, with a new draw whenever the lease is granted or the candidates change.
 
     Args:
-        seed: None to draw from the view, so that all processes agree. A number gives the same order of node ids every time.
+        seed: an integer that fixes the order of the node ids, so that it is the same in every election. By default the
+            draw is derived from the snapshot of candidates, so all processes still agree on it.
     """
 
     seed: int | None = None
@@ -93,7 +95,7 @@ class RandomStrategy(_Scoring):
     def __post_init__(self) -> None:
         if self.seed is not None and type(self.seed) is not int:
             raise UsageError(
-                f"seed must be an int, not {type(self.seed).__name__}", "leave it out for a new draw each time"
+                f"seed must be an integer, got {type(self.seed).__name__}", "omit it to get a new draw each time"
             )
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
@@ -102,24 +104,25 @@ class RandomStrategy(_Scoring):
 
 @dataclass(frozen=True)
 class WeightedRandomStrategy(_Scoring):
-    """Elect a candidate with a chance in proportion to its weight. A candidate with weight 0 is not elected.
+    """Elects a candidate at random, with a probability proportional to its weight. A weight of 0 is never elected.
 
-    The order is one of draws without replacement (Efraimidis and Spirakis, "Weighted random sampling with a reservoir").
+    The ranking is a weighted sample without replacement (Efraimidis and Spirakis, "Weighted random sampling with a
+    reservoir").
     """
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
         weight = candidate.weight
         if not weight > 0 or math.isinf(weight):
-            raise ValueError(f"its weight is {weight}, not above 0 and finite")
+            raise ValueError(f"the weight must be positive and finite, got {weight}")
         return math.log(_draw(candidate, candidates, None)) / weight
 
 
 @dataclass(frozen=True)
 class ScoredStrategy(_Scoring):
-    """Elect the candidate with the highest score of a scorer.
+    """Elects the candidate to which ``scorer`` gives the highest score.
 
     Args:
-        scorer: a function ``(candidate, cluster_time) -> number``: see ``tenure.strategic.scorers``.
+        scorer: a function ``(candidate, cluster_time) -> number``. See ``tenure.strategic.scorers``.
     """
 
     scorer: Scorer
@@ -127,17 +130,20 @@ class ScoredStrategy(_Scoring):
     def __post_init__(self) -> None:
         if not is_scorer(self.scorer):
             shown = f"the class {self.scorer.__name__}" if isinstance(self.scorer, type) else type(self.scorer).__name__
-            raise UsageError(f"scorer is {shown}, not a scorer", "give a scorer such as SuccessRateScorer()")
+            raise UsageError(
+                f"scorer must be a function or a callable instance, got {shown}",
+                "pass a scorer such as SuccessRateScorer()",
+            )
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
         return self.scorer(candidate, candidates.cluster_time)
 
 
 def _draw(candidate: CandidateInfo, candidates: Candidates, seed: int | None) -> float:
-    """Return a number between 0 and 1, both excluded. Nobody can choose it, and everybody can compute it."""
+    """Return a pseudo-random number strictly between 0 and 1. It is a hash, so every process gets the same value."""
     what = f"{candidates.name} {candidates.revision} {candidates.last_token}" if seed is None else f"seed {seed}"
     digest = hashlib.blake2b(
         f"{what} {candidate.node_id}".encode("utf-8", "surrogatepass"), digest_size=_HASH_BYTES
     ).digest()
-    # 52 bits and a half: exact in a float, and never 0 or 1.
+    # Take 52 bits and add 0.5, which a float represents exactly and which keeps the result away from 0 and 1.
     return ((int.from_bytes(digest, "big") >> 12) + 0.5) / 2**52

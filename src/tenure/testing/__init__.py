@@ -1,4 +1,4 @@
-"""Test programs that use tenure: with a clock that your test moves, leases that it loses on command, and real Raft groups.
+"""Tools for testing code that uses tenure: a manual clock, simulated lease loss, a job driver and real Raft groups.
 
 >>> from tenure.testing import FakeCoordinator
 >>> with FakeCoordinator() as coordinator:

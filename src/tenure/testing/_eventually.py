@@ -1,4 +1,4 @@
-"""Wait for a state, without a sleep of fixed length."""
+"""Polls for a condition, so that tests do not need fixed sleeps."""
 
 from __future__ import annotations
 
@@ -10,21 +10,20 @@ POLL_S: Final = 0.005
 
 
 def eventually(predicate: Callable[[], object], within_s: float = 5.0, what: str = "") -> None:
-    """Return as soon as ``predicate()`` is true. It is called every few milliseconds, on this thread.
+    """Call ``predicate()`` every few milliseconds, and return as soon as it is true.
 
     Args:
-        predicate: the condition.
-        within_s: seconds of real time.
-        what: describes the condition in the error.
+        predicate: the condition to wait for. It is called on this thread.
+        within_s: the timeout, in seconds of real time.
+        what: a description of the condition, for the error message.
 
     Raises:
-        AssertionError: the condition was not true within ``within_s`` seconds.
+        AssertionError: the condition did not become true within ``within_s`` seconds.
 
     >>> eventually(lambda: 1 + 1 == 2, within_s=1)
     """
     deadline = time.monotonic() + within_s
     while not predicate():
         if not time.monotonic() < deadline:
-            raise AssertionError(f"not within {within_s:g} s: {what or predicate}")
-        # Nothing could wake this thread for an arbitrary condition.
+            raise AssertionError(f"condition not met within {within_s:g} s: {what or predicate}")
         time.sleep(POLL_S)

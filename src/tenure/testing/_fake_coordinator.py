@@ -1,4 +1,4 @@
-"""A coordinator whose time stands still, and whose leases are lost on command. Its node and client are the real ones."""
+"""A test coordinator with a manual clock and simulated failures, built on the real client and an in-memory node."""
 
 from __future__ import annotations
 
@@ -20,63 +20,65 @@ from tenure.core.runtime.io_thread import IoThread
 from tenure.core.runtime.shutdown import Shutdown
 from tenure.testing._manual_clock import ManualClock, ManualEnv
 
-# More than a request needs to the lease table and back.
+# Enough event loop iterations for a request to reach the lease table and return.
 TURNS: Final = 50
 
 
 class _Shutdown(Shutdown):
-    """Closes without a test that moves the clock."""
+    """Switches to real time when closing, so that shutdown does not depend on the test advancing the clock."""
 
-    def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
+    def begin(self, limit_s: float, done: Callable[[], object], *, notify_holders: bool = True) -> bool:
         env = self._io.env if self._io is not None else None
         if isinstance(env, ManualEnv) and self.alive():
             self._loop.post(env.thaw)
-        return super().begin(limit_s, done, tell=tell)
+        return super().begin(limit_s, done, notify_holders=notify_holders)
 
 
-class _Door(LocalConnector):
-    """A connector that can be closed and opened."""
+class _BlockableConnector(LocalConnector):
+    """A connector that can block connections, to simulate an outage."""
 
     def __init__(self, node: LocalNode) -> None:
         super().__init__(node)
         self._connections: WeakSet[Connection] = WeakSet()
-        self._passable = asyncio.Event()
-        self._passable.set()
-        # The number of outages at once.
-        self._shut = 0
+        self._reachable = asyncio.Event()
+        self._reachable.set()
+        # The number of overlapping ``outage`` blocks.
+        self._outages = 0
 
     async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
-        # Hang instead of refusing: after a refusal the client would pause, and the clock may stand still.
-        await self._passable.wait()
+        # Block instead of refusing the connection, because the client's backoff would never end while the clock is
+        # stopped.
+        await self._reachable.wait()
         connection, welcome = await super().open(env, address, hello)
         self._connections.add(connection)
         return connection, welcome
 
-    async def shut(self) -> None:
-        self._shut += 1
-        self._passable.clear()
+    async def block(self) -> None:
+        self._outages += 1
+        self._reachable.clear()
         for connection in list(self._connections):
-            connection.close("the test asked for an outage")
+            connection.close("simulated outage")
 
-    async def unshut(self) -> None:
-        self._shut -= 1
-        if not self._shut:
-            self._passable.set()
+    async def unblock(self) -> None:
+        self._outages -= 1
+        if not self._outages:
+            self._reachable.set()
 
 
 class FakeCoordinator(Coordinator):
-    """``tenure.local()`` under your test's control: the same semantics, without a network, and time stands still.
+    """An in-process coordinator like ``tenure.local()``, whose clock and failures are controlled by your test.
 
-    Calls that wait for a name or a reply wait until the test moves ``clock``, from another thread or task.
+    Time does not pass on its own, so a call that is waiting for a lease or a response only times out when the test
+    advances ``clock`` from another thread or task.
 
     Args:
-        clock: tells the time; None for a new ``ManualClock``.
-        real_time: let time pass by itself instead. Not together with ``clock``.
-        node_id: the text that people see as the holder; None for ``hostname:pid``.
-        timeout: seconds of its clock, 0.001 to 1 day: how long to wait for a reply.
+        clock: the clock to use. Defaults to a new ``ManualClock``.
+        real_time: use the real clock instead. Cannot be combined with ``clock``.
+        node_id: the holder's display name. Defaults to ``hostname:pid``.
+        timeout: how long to wait for a response, in seconds on the coordinator's clock (0.001 to 1 day).
 
     Raises:
-        UsageError: a bad argument.
+        UsageError: an argument is invalid.
 
     >>> with FakeCoordinator() as coordinator:
     ...     lease = coordinator.acquire("nightly-report")
@@ -93,9 +95,12 @@ class FakeCoordinator(Coordinator):
         timeout: arguments.Seconds = 5.0,
     ) -> None:
         if clock is not None and not isinstance(clock, ManualClock):
-            raise UsageError(f"clock is {type(clock).__name__}", "give a tenure.testing.ManualClock, or leave it out")
+            raise UsageError(
+                f"clock must be a ManualClock, got {type(clock).__name__}",
+                "pass a tenure.testing.ManualClock, or omit it",
+            )
         if arguments.flag(real_time, "real_time") and clock is not None:
-            raise UsageError("clock and real_time exclude each other", "leave one of them out")
+            raise UsageError("clock and real_time cannot be used together", "pass only one of them")
         self.clock = clock if clock is not None else ManualClock()
 
         def make_env(loop: asyncio.AbstractEventLoop) -> RealEnv:
@@ -105,9 +110,9 @@ class FakeCoordinator(Coordinator):
         try:
             if isinstance(io.env, ManualEnv):
                 io.env.io = io
-            node, self._door = io.run(_start(io.env))
+            node, self._connector = io.run(_start(io.env))
             client = RaftBackend(
-                self._door,
+                self._connector,
                 store="local",
                 timeout=timeout,
                 node_id=node_id,
@@ -116,7 +121,8 @@ class FakeCoordinator(Coordinator):
                 role="admin",
                 shutdown=_Shutdown,
             )
-            # Its connection never falls silent, and moving the clock by a day would otherwise fire 300,000 timers.
+            # An in-memory connection needs no keepalive pings, and advancing the clock by a day would fire 300,000 of
+            # them.
             client.dispatcher.pings_when_idle = real_time
             super().__init__(client)
             self._raft = client
@@ -125,28 +131,29 @@ class FakeCoordinator(Coordinator):
             raise
 
     def lose(self, name: str, slot: int | None = None) -> int:
-        """End leases as if their time had passed. The holder learns of it first, then the name is free.
+        """Make the leases on ``name`` expire immediately. Each holder is notified before the name becomes free.
 
-        The reason is ``expired`` for the holder, and ``abandoned`` for a watch.
+        The holder sees the reason ``expired``, and a watch sees ``abandoned``.
 
         Args:
-            name: the stored name.
-            slot: one slot; None for all.
+            name: the lease name, including any tenant prefix.
+            slot: the slot to expire. By default all slots expire.
 
         Returns:
-            The number of lost leases. ``lost`` of each is set.
+            The number of leases that were lost.
 
         Raises:
-            UsageError: a bad name or slot, the coordinator is closed, or called on its I/O thread, such as in a callback of
-                ``lost.on_set``.
+            UsageError: the name or slot is invalid, the coordinator is closed, or the method was called on its I/O
+                thread, for example from a ``lost.on_set`` callback.
         """
         self._check("lose")
         count = self._io.run(self._lose(arguments.name(name), arguments.slot(slot)))
-        self._come_to_rest()
+        self._wait_until_idle()
         return count
 
     async def _lose(self, name: bytes, slot: int | None) -> int:
-        # Give up exactly these acquisitions: a waiting caller may be granted the name meanwhile.
+        # Abandon these specific leases rather than the name, because a waiting client may acquire the name in the
+        # meantime.
         dispatcher, held = self._raft.dispatcher, self._raft.held
         taken = [lease for lease in held.leases.values() if lease.name == name and slot in (None, lease.slot)]
         for lease in taken:
@@ -158,25 +165,25 @@ class FakeCoordinator(Coordinator):
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
-        """Make all nodes unreachable during a ``with`` block. Calls raise ``Unavailable`` after their timeout, and leases are not
-        renewed.
+        """Make the backend unreachable during a ``with`` block.
 
-        Several blocks at once are one outage, which ends with the last of them. Raises UsageError as ``lose`` does.
+        Calls raise ``Unavailable`` after their timeout, and leases are not renewed. If blocks overlap, the outage lasts
+        until the last one exits. Raises UsageError if the coordinator is closed, or on its I/O thread.
         """
         self._check("outage")
-        self._io.run(self._door.shut())
+        self._io.run(self._connector.block())
         try:
             yield
         finally:
             if self._raft.alive():
-                self._io.run(self._door.unshut())
-                self._come_to_rest()
+                self._io.run(self._connector.unblock())
+                self._wait_until_idle()
 
     def _check(self, about: str) -> None:
         self._raft.check_blocking()
         self._raft.check_open(about)
 
-    def _come_to_rest(self) -> None:
+    def _wait_until_idle(self) -> None:
         """Wait until the client has handled everything that the node has sent."""
         env = self._io.env
         if isinstance(env, ManualEnv):
@@ -190,6 +197,6 @@ async def _turns() -> None:
         await asyncio.sleep(0)
 
 
-async def _start(env: Env) -> tuple[LocalNode, _Door]:
+async def _start(env: Env) -> tuple[LocalNode, _BlockableConnector]:
     node = LocalNode(env)
-    return node, _Door(node)
+    return node, _BlockableConnector(node)

@@ -1,4 +1,4 @@
-"""Runs jobs by a clock that the test moves, with crashes where the test wants them."""
+"""Runs jobs in tests, with a manual clock and simulated crashes."""
 
 from __future__ import annotations
 
@@ -30,26 +30,27 @@ PLACES: Final = ("before", "after", "end")
 
 
 class _Crashed(BaseException):
-    """Stands for a kill: the job writes nothing after it."""
+    """Simulates a killed worker: nothing more is written for the attempt after this is raised."""
 
 
 class Crash:
-    """One crash of a run, for a ``JobDriver``.
+    """Tells a ``JobDriver`` where to simulate a single worker crash.
 
     Args:
-        when: ``"before"`` a step's call, ``"after"`` it but before its result is written, or at the ``"end"`` of the function. None: any.
-        step: only at the step with this name.
-        skip: let so many of those places pass first.
+        when: ``"before"`` a step's function is called, ``"after"`` it returns but before its result is stored, or at
+            the ``"end"`` of the job's function. By default, any of these points matches.
+        step: only crash at the step with this name.
+        skip: the number of matching points to pass before crashing.
 
     Attributes:
-        happened: where the run has crashed, such as ``"after charge"``. None: it has not.
+        happened: where the crash occurred, such as ``"after charge"``, or None if it has not occurred.
     """
 
     def __init__(
         self, when: Literal["before", "after", "end"] | None = None, step: str | None = None, *, skip: int = 0
     ) -> None:
         if when is not None and when not in PLACES:
-            raise UsageError(f"when={when!r} is not known", 'pass "before", "after" or "end"')
+            raise UsageError(f"when={when!r} is not valid", 'pass "before", "after" or "end"')
         self._when, self._step, self._left = when, step, skip
         self.happened: str | None = None
 
@@ -65,7 +66,10 @@ class Crash:
 
 
 def every_crash() -> Iterator[Crash]:
-    """One ``Crash`` for each place that your test's runs pass, and a last one that does not happen. Pass each to a new ``JobDriver``."""
+    """Yield a ``Crash`` for every point at which your test's runs could crash, and finally one that never occurs.
+
+    Pass each of them to a new ``JobDriver``.
+    """
     for skip in itertools.count():
         yield (crash := Crash(skip=skip))
         if crash.happened is None:
@@ -73,24 +77,26 @@ def every_crash() -> Iterator[Crash]:
 
 
 class JobDriver:
-    """Executes the runs of one or more jobs when your test asks it to, without any server. Use it in a ``with`` block.
+    """Runs one or more jobs under your test's control, without a server. Use it as a context manager.
 
-    The driver has a copy of each job on a ``FakeCoordinator``: the jobs' own if it is one, and otherwise a new one. During the block,
-    the application's coordinator uses that one too, so whatever your code submits arrives in the driver. The exception is a coordinator
-    on which one of these jobs has been started, because its workers still need it.
+    The driver runs a copy of each job on a ``FakeCoordinator``, which is the jobs' own coordinator if that is already a
+    fake one. During the ``with`` block, the application's coordinator is redirected to it, so runs that your code
+    submits arrive in the driver. A coordinator on which one of these jobs has been started is not redirected, because
+    its workers still need it.
 
-    A blocking job runs in the test's thread, unless it has a ``timeout``. An asyncio job runs on an event loop of the driver, so call
-    the driver from a plain test. Loops run one item at a time, and nothing waits for ``item_rate`` or a ``Limit`` with ``per``.
+    A blocking job runs in the test's thread, unless it has a ``timeout``. An asyncio job runs on the driver's own event
+    loop, so call the driver from a synchronous test. Loops process one item at a time, and ``item_rate`` and
+    ``Limit(per=...)`` never wait.
 
     Args:
-        jobs: a job, or a list of jobs. ``run`` and ``submit`` refer to the first.
-        crash: ends one attempt as a kill would. The driver then continues as the next worker.
-        raise_errors: ``run`` and ``advance`` stop after a failed attempt, and raise its exception. That includes timeouts, the items
-            of a loop and errors in ``on_error``. ``NotDone`` is raised only when no attempts are left. With False, failed attempts are
-            logged and retried, as in production.
+        jobs: a job, or a list of jobs. ``run`` and ``submit`` apply to the first one.
+        crash: aborts one attempt as if the worker had been killed. The driver then takes over as the next worker.
+        raise_errors: make ``run`` and ``advance`` stop after a failed attempt and raise its exception. This includes
+            timeouts, failed loop items and errors in ``on_error``. ``NotDone`` is only raised when no attempts are
+            left. If False, failed attempts are logged and retried, as in production.
 
     Attributes:
-        coordinator: the ``FakeCoordinator``. Its ``jobs`` shows the runs of all jobs, and has the operators' commands.
+        coordinator: the ``FakeCoordinator``. Use ``coordinator.jobs`` to inspect and manage the runs.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -140,27 +146,28 @@ class JobDriver:
     def _note_failure(self, job: Definition, error: BaseException, will_retry: bool) -> None:
         if not (will_retry and isinstance(error, NotDone)):
             self._errors.append(error)
-            # The attempt ends in an orderly way, so that the test can inspect the run and continue.
+            # Stop the worker gracefully, so that the test can inspect the run and then continue.
             job.stopping.set()
 
     def now(self) -> datetime:
-        """The driver's time, in UTC. It begins at the real time, and moves only with ``advance``."""
+        """Return the driver's current time in UTC. It starts at the real time, and only moves with ``advance``."""
         return datetime.fromtimestamp(self._jobs[0].storage.now(), timezone.utc)
 
     def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
-        """``Job.submit`` for the first job, whether it is blocking or not. Nothing runs until you call ``advance`` or ``run``."""
+        """Submit a run of the first job, like ``Job.submit``. Nothing runs until you call ``advance`` or ``run``."""
         return self._do(self._jobs[0], self._client.submit(id, args, at, delay))
 
     def run(self, id: RunId, *args: object) -> RunState:
-        """Submit a run of the first job, work until no job has anything ready, and return the run's state."""
+        """Submit a run of the first job, execute everything that is ready, and return the run's state."""
         self.submit(id, *args)
         self.advance(0)
         return self.coordinator.jobs.run(self._jobs[0].name, id)
 
     def advance(self, duration: Seconds) -> None:
-        """Let time pass. Each scheduled time gets its run, and each delayed or waiting run begins when it is due.
+        """Advance the clock, executing scheduled runs, delayed runs and retries as they become due.
 
-        With 0, it only does what is ready. If it raises a job's exception, the clock stays at the time of that failure.
+        With 0, only work that is already due is executed. If a job's exception is raised, the clock stays at the time
+        of the failure.
         """
         clock = self.coordinator.clock
         end = clock.now() + seconds(duration)
@@ -168,7 +175,7 @@ class JobDriver:
             try:
                 next_at = self._work()
             except _Crashed:
-                # Its leases are being released.
+                # Let the crashed worker's leases be released before continuing.
                 clock.advance(0)
                 continue
             if submit_deferred_in_test():
@@ -178,7 +185,7 @@ class JobDriver:
             clock.advance(min(left, WAIT_MAX_S, max(0.001, next_at - self._jobs[0].storage.now())))
 
     def _work(self) -> float:
-        """Let the jobs take turns until none has anything due. Returns when one will, in seconds since 1970."""
+        """Run the jobs in turn until none has work due, and return the Unix time at which the next work is due."""
         idle: dict[InlineWorker, float] = {}
         turns = itertools.cycle(zip(self._jobs, self._workers, strict=True))
         while len(idle) < len(self._workers):
@@ -190,7 +197,7 @@ class JobDriver:
                 job.stopping.clear()
                 self._raise_errors()
             if worker.attempts != attempts:
-                # It may have submitted runs of the other jobs.
+                # The attempt may have submitted runs of other jobs, so check them all again.
                 idle.clear()
             idle[worker] = next_at
         return min(idle.values())
@@ -199,7 +206,7 @@ class JobDriver:
         errors, self._errors = self._errors, []
         if errors:
             if errors[-1] is not errors[0] and errors[-1].__context__ is None:
-                # ``on_error`` has failed while it handled the first one.
+                # ``on_error`` raised while handling the first error, so chain the two exceptions.
                 errors[-1].__context__ = errors[0]
             raise errors[-1]
 

@@ -1,4 +1,4 @@
-"""A clock that stands still until a test moves it, and an ``Env`` that runs by it."""
+"""A clock that only advances when a test tells it to, and an ``Env`` whose timers use that clock."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tenure.core.runtime.env import Timer, boot_clock
 from tenure.core.runtime.io_thread import IoThread
 
 START_S: Final = 1000.0
-# A loop that takes more turns without any time passing will never rest.
+# If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
 TURNS_MAX: Final = 100_000
 QUIET_TURNS: Final = 4
-# Look for cancelled timers only if there are more timers than this.
-TIMERS_FEW: Final = 100
+# Cancelled timers are only purged once there are more timers than this.
+PURGE_MIN_TIMERS: Final = 100
 
 
 class ManualClock:
-    """A clock that moves only when your test says so. Several coordinators may share one.
+    """A clock that only advances when your test calls ``advance``. Several coordinators may share one.
 
     >>> clock = ManualClock()
     >>> before = clock.now()
@@ -40,30 +40,30 @@ class ManualClock:
     def __init__(self) -> None:
         self._now = START_S
         self._moving = threading.Lock()
-        # The thread that moves the clock.
+        # The id of the thread that is currently advancing the clock, or 0.
         self._mover = 0
         self._envs: WeakSet[ManualEnv] = WeakSet()
 
     def now(self) -> float:
-        """Return seconds since an arbitrary moment."""
+        """Return the current time, in seconds since an arbitrary starting point."""
         return self._now
 
     def advance(self, seconds: float | timedelta) -> None:
-        """Let time pass: every timer of the coordinators on this clock fires at its moment, in order.
+        """Advance the clock, firing the timers of all coordinators that use it in order.
 
-        This returns when the coordinators have come to rest. It does not wait for your program's threads and tasks: use
-        ``eventually``.
+        This returns once the coordinators are idle. It does not wait for your application's threads and tasks, so use
+        ``eventually`` for those.
 
         Args:
-            seconds: 0 to 30 days, or a ``timedelta``. 0 lets the present work come to rest.
+            seconds: 0 to 30 days, as a number or a ``timedelta``. With 0, it only waits for pending work.
 
         Raises:
-            UsageError: out of range; called on a coordinator's I/O thread, such as in a callback of ``lost.on_set``; or called in a
-                signal handler while the same thread moves the clock.
+            UsageError: ``seconds`` is out of range, or the method was called on a coordinator's I/O thread (as in a
+                ``lost.on_set`` callback) or from a signal handler that interrupted ``advance``.
         """
         length_s = arguments.duration_ms(seconds, "seconds", 0, WAIT_MAX_S * 1000) / 1000
         if self._mover == threading.get_ident():
-            raise UsageError("this thread is moving the clock already", "advance it from the test")
+            raise UsageError("this thread is already advancing the clock", "call advance from the test itself")
         with self._moving:
             self._mover = threading.get_ident()
             try:
@@ -90,7 +90,7 @@ class ManualClock:
 
 
 class _Timer:
-    """See ``ports.Handle``."""
+    """A ``Timer`` on a manual clock."""
 
     __slots__ = ("args", "cancelled", "due", "fn")
 
@@ -109,16 +109,16 @@ class _Timer:
 
 
 class ManualEnv(RealEnv):
-    """An ``Env`` on a real event loop, with the time and timers of a ``ManualClock``. ``thaw`` gives it real time."""
+    """An ``Env`` on a real event loop, whose time and timers come from a ``ManualClock`` until ``thaw`` is called."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: ManualClock) -> None:
         super().__init__(loop)
         self._manual = clock
         self._timers: list[tuple[float, int, _Timer]] = []
-        self._looked_through_at = TIMERS_FEW
+        self._purge_threshold = PURGE_MIN_TIMERS
         self._numbers = itertools.count()
-        # One entry for each callback under way. Any thread may add to a deque.
-        self._under_way: deque[None] = deque()
+        # One entry per pending callback. A deque serves as a thread-safe counter.
+        self._pending: deque[None] = deque()
         self._ended = False
         self._thread = 0
         self.io: IoThread[RealEnv] | None = None
@@ -137,36 +137,38 @@ class ManualEnv(RealEnv):
             return super().call_later(delay_s, fn, *args)
         timer = _Timer(self.clock() + delay_s, fn, args)
         heapq.heappush(self._timers, (timer.due, next(self._numbers), timer))
-        if len(self._timers) > self._looked_through_at:
-            # While time stands still, nothing else removes cancelled timers.
+        if len(self._timers) > self._purge_threshold:
+            # Purge cancelled timers here, because they would otherwise accumulate while the clock is stopped.
             self._timers = [entry for entry in self._timers if not entry[2].cancelled]
             heapq.heapify(self._timers)
-            self._looked_through_at = max(TIMERS_FEW, 2 * len(self._timers))
+            self._purge_threshold = max(PURGE_MIN_TIMERS, 2 * len(self._timers))
         return timer
 
     def _counted_soon(self, fn: Callable[..., object], *args: object) -> Timer:
-        self._under_way.append(None)
+        self._pending.append(None)
         return self._loop.call_soon(self._run, fn, args)
 
     def _counted_from_thread(self, fn: Callable[..., object], *args: object) -> None:
-        self._under_way.append(None)
+        self._pending.append(None)
         try:
             self._loop.call_soon_threadsafe(self._run, fn, args)
         except RuntimeError:
-            self._under_way.popleft()
+            self._pending.popleft()
             raise
 
     def _run(self, fn: Callable[..., object], args: tuple[object, ...]) -> None:
         self._thread = threading.get_ident()
-        self._under_way.popleft()
+        self._pending.popleft()
         fn(*args)
 
     def check_thread(self) -> None:
         if threading.get_ident() == self._thread:
-            raise UsageError("a clock cannot be moved from its coordinator's I/O thread", "advance it from the test")
+            raise UsageError(
+                "the clock cannot be advanced from a coordinator's I/O thread", "call advance from the test itself"
+            )
 
     def settle(self) -> float:
-        """Run everything that is due, on the loop, from another thread. Returns when the next timer is due, or infinity."""
+        """Block until the loop has run everything that is due, and return the next timer's due time or infinity."""
         if self.io is None or not self.io.alive or self._ended:
             return float("inf")
         return self.io.run(self._settled())
@@ -179,9 +181,9 @@ class ManualEnv(RealEnv):
                 heapq.heappop(self._timers)[2].fire()
                 quiet = 0
             await asyncio.sleep(0)
-            # Tasks are not counted, since they may wait for anything. A task that goes on needs a turn or two until it calls
-            # something.
-            quiet = 0 if self._under_way else quiet + 1
+            # Tasks cannot be counted, since they may be waiting for anything. Instead, require a few idle iterations,
+            # which gives a runnable task time to schedule a callback.
+            quiet = 0 if self._pending else quiet + 1
             if quiet >= QUIET_TURNS:
                 break
         while self._timers and self._timers[0][2].cancelled:
@@ -189,7 +191,7 @@ class ManualEnv(RealEnv):
         return self._timers[0][0] if self._timers else float("inf")
 
     def thaw(self) -> None:
-        """Let time pass by itself from now on, so that a coordinator can close without its test. Call it on the loop."""
+        """Switch to real time, so that the coordinator can close without help from the test. Call this on the loop."""
         if self._ended:
             return
         self._manual.remove(self)

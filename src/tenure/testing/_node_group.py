@@ -1,4 +1,4 @@
-"""Raft groups of real node processes."""
+"""Runs a Raft group as real local processes, for tests."""
 
 from __future__ import annotations
 
@@ -17,29 +17,32 @@ Group = TypeVar("Group", bound="NodeGroup")
 
 
 class NodeGroup:
-    """A Raft group of real node processes on free ports of this machine.
+    """A Raft group of real node processes on free local ports.
 
-    Use it in a ``with``: the group serves inside the block, and is killed afterwards. All nodes end with your process.
+    As a context manager, it starts the nodes, waits for a Raft leader, and kills the nodes on exit. The nodes also stop
+    when your process exits.
 
     Args:
         directory: an existing directory for data and logs, such as ``tmp_path``.
-        size: the number of nodes, 1 or more.
-        options: further arguments of ``tenure node`` for every node.
-        access: arguments of ``tenure.connect`` for this group: ``secret``, ``tls``.
+        size: the number of nodes, at least 1.
+        options: extra command-line arguments for each ``tenure node``.
+        access: the ``secret`` and ``tls`` arguments that ``tenure.connect`` needs for this group.
 
     Raises:
-        UsageError: a bad size or directory.
+        UsageError: an argument is invalid.
     """
 
     def __init__(
         self, directory: str | Path, size: int = 3, options: Sequence[str] = ("--durability", "process"), **access: Any
     ) -> None:
         if type(size) is not int or size < 1:
-            raise UsageError(f"size={size!r} is not a number of nodes", "give 1, 3 or 5")
+            raise UsageError(f"size must be a positive integer, got {size!r}", "pass 1, 3 or 5")
         if isinstance(options, str):
-            raise UsageError("options is one text", 'give a list of arguments, such as ["--election-timeout", "1"]')
+            raise UsageError(
+                "options must be a list of arguments, got a string", 'pass a list such as ["--election-timeout", "1"]'
+            )
         if not Path(directory).is_dir():
-            raise UsageError(f"directory {str(directory)!r} does not exist", "give an existing one, such as tmp_path")
+            raise UsageError(f"directory {str(directory)!r} does not exist", "pass an existing one, such as tmp_path")
         addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
         self.nodes = [NodeProcess(address, addresses, Path(directory), options) for address in addresses]
         for node in self.nodes:
@@ -54,10 +57,10 @@ class NodeGroup:
         for node in self.nodes:
             if node.address == address:
                 return node
-        raise UsageError(f"no node of this group has the address {address!r}", f"there are {self.endpoints}")
+        raise UsageError(f"no node of this group has the address {address!r}", f"use one of {self.endpoints}")
 
     def start(self) -> None:
-        """Start every node that does not run, resume frozen ones, and wait until the group serves."""
+        """Start any stopped nodes, resume any frozen ones, and wait until the group has a Raft leader."""
         for node in self.nodes:
             node.resume()
             if not node.alive:
@@ -65,14 +68,14 @@ class NodeGroup:
         self.wait_ready()
 
     def wait_ready(self, within_s: float = READY_WITHIN_S) -> None:
-        """Wait until there is a Raft leader with a majority. The error of a timeout contains the nodes' logs."""
+        """Wait until there is a Raft leader with a quorum. On timeout, raise AssertionError with the nodes' logs."""
         try:
             eventually(lambda: self._leader_address() is not None, within_s, "a Raft leader with a majority")
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.logs()}") from None
 
     def leader(self, within_s: float = READY_WITHIN_S) -> NodeProcess:
-        """Return the Raft leader's process, as soon as the nodes agree on one that runs."""
+        """Wait until a running node is the Raft leader, and return its process."""
         self.wait_ready(within_s)
         address = self._leader_address()
         return self.leader(within_s) if address is None else self.node(address)
@@ -91,10 +94,10 @@ class NodeGroup:
         return None
 
     def logs(self, last_lines: int = 40) -> str:
-        """Return the end of every node's log."""
+        """Return the last lines of every node's log."""
         parts = []
         for node in self.nodes:
-            parts.append(f"--- {node.address} ({'runs' if node.alive else 'ended'})")
+            parts.append(f"--- {node.address} ({'running' if node.alive else 'stopped'})")
             parts.extend(node.log().splitlines()[-last_lines:])
         return "\n".join(parts)
 

@@ -1,4 +1,4 @@
-"""Node processes that tests start, stop, kill and freeze. They always end with the test's process."""
+"""Node processes that tests can start, stop, kill and freeze. They never outlive the test process."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ class NodeProcess(ChildProcess):
     """One ``tenure node`` process.
 
     Attributes:
-        address: the address that the other nodes know.
-        listen: where it listens, if that is another address.
-        prefix: a command that runs the node, such as ``nsenter``.
-        environ: environment variables besides this process's own.
-        log_path: its output, of all its lives.
+        address: the address that the node advertises to the others.
+        listen: the address that it listens on, which defaults to ``address``.
+        prefix: a command to run the node under, such as ``nsenter``.
+        environ: extra environment variables for the node.
+        log_path: the file that collects the node's output across restarts.
     """
 
     def __init__(
@@ -43,19 +43,19 @@ class NodeProcess(ChildProcess):
         return ["node", "--listen", self.listen, *shown, *members, "--data-dir", str(self.data_dir), *self.options]
 
     def start(self) -> None:
-        """Start the node. Raises AssertionError if it runs already."""
+        """Start the node. Raises AssertionError if it is already running."""
         assert not self.alive, f"node {self.address} is running already"
         self.arguments = self.command()
         super().start()
         _running.add(self)
 
     def restart(self) -> None:
-        """Kill the process if it runs, and start it again with the same data directory."""
+        """Kill the process if it is running, and start it again with the same data directory."""
         self.kill()
         self.start()
 
     def status(self, timeout_s: float = 1.0) -> Any:
-        """Return the node's ``ClusterStatus``, or None if it does not answer."""
+        """Return the node's ``ClusterStatus``, or None if it does not respond."""
         if not self.alive or self.paused:
             return None
         try:
@@ -66,7 +66,7 @@ class NodeProcess(ChildProcess):
 
 
 def _kill_all() -> None:
-    # A frozen process does not notice the end of its parent.
+    # Kill the nodes explicitly, because a frozen process cannot notice that its parent has exited.
     for node in list(_running):
         node.kill()
 

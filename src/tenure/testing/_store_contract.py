@@ -1,4 +1,4 @@
-"""The tests that every provider of a store must pass."""
+"""The contract tests that every ``Store`` implementation must pass."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def _many(store: Store, requests: Sequence[Read | Swap]) -> list[Any]:
 
 
 class StoreContract:
-    """Inherit from this in a pytest class, and give it a fixture ``store_url`` with the URL of a running server.
+    """The contract tests for a ``Store``. Subclass this, and add a ``store_url`` fixture for a running server.
 
-    Each test uses a new namespace, and leaves its documents behind.
+    Each test uses a new namespace, and does not delete its documents afterwards.
 
     .. code-block:: python
 
@@ -62,7 +62,7 @@ class StoreContract:
 
     @contextlib.contextmanager
     def opened(self, url: str, namespace: str | None = None) -> Iterator[Store]:
-        """An open store. ``namespace`` None: a new one."""
+        """Open the store for the duration of a ``with`` block, by default in a new random namespace."""
         with contextlib.closing(lookup.find(url, namespace or f"test-{os.urandom(6).hex()}").store()) as store:
             store.open(TIMEOUT_S)
             yield store
@@ -79,7 +79,7 @@ class StoreContract:
         with self.opened(store_url) as store:
             assert store.read("n/a", TIMEOUT_S)[:2] == (None, None)
 
-    def test_read_tells_the_time(self, store_url: str) -> None:
+    def test_read_returns_server_time(self, store_url: str) -> None:
         with self.opened(store_url) as store:
             _put(store, "n/present")
             for key in ("n/absent", "n/present"):
@@ -99,7 +99,7 @@ class StoreContract:
                 found = other.read("n/a", TIMEOUT_S)
                 assert (found.value, found.version, found.epoch) == (new.value, version, seen.epoch)
 
-    def test_refused_swap_changes_nothing_and_returns_what_is_there(self, store_url: str) -> None:
+    def test_rejected_swap_changes_nothing_and_returns_current_document(self, store_url: str) -> None:
         with self.opened(store_url) as store:
             old = _put(store, "n/a")
             _put(store, "n/a", old)
@@ -109,7 +109,7 @@ class StoreContract:
                 assert (swapped, seen[:2], seen.epoch) == (False, there[:2], there.epoch)
             assert store.read("n/a", TIMEOUT_S)[:2] == there[:2]
 
-    def test_version_of_a_deleted_key_never_works_again(self, store_url: str) -> None:
+    def test_version_of_deleted_key_is_never_accepted_again(self, store_url: str) -> None:
         with self.opened(store_url) as store:
             if store.reuses_versions:
                 return
@@ -122,7 +122,7 @@ class StoreContract:
             _put(store, "n/a")
             assert not store.swap("n/a", old, _document(), TIMEOUT_S)[0]
 
-    def test_one_of_several_swaps_with_one_version_wins(self, store_url: str) -> None:
+    def test_concurrent_swaps_with_same_version_have_one_winner(self, store_url: str) -> None:
         with (
             self.opened(store_url) as store,
             self.opened(store_url, store.namespace) as other,
@@ -137,7 +137,7 @@ class StoreContract:
                 assert store.read("n/a", TIMEOUT_S)[:2] == won[:2]
                 version = won.version
 
-    def test_similar_keys_stay_apart(self, store_url: str) -> None:
+    def test_similar_keys_do_not_collide(self, store_url: str) -> None:
         longest = "n/".ljust(KEY_MAX_BYTES - 1, "x")
         keys = [
             "root",
@@ -162,7 +162,7 @@ class StoreContract:
             assert _scan(store, "n/a_").keys() == {"n/a_b"}
             assert _scan(store, "n/A").keys() == {"n/A"}
 
-    def test_namespaces_stay_apart(self, store_url: str) -> None:
+    def test_namespaces_are_isolated(self, store_url: str) -> None:
         with self.opened(store_url) as store, self.opened(store_url, store.namespace + "-2") as other:
             _put(other, "n/a")
             assert store.read("n/a", TIMEOUT_S).value is None
@@ -192,18 +192,18 @@ class StoreContract:
             if store.scans_in_order:
                 assert list(found) == sorted(expected)
 
-    def test_listener_is_woken_and_ends_at_close(self, store_url: str) -> None:
-        heard: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
+    def test_listener_is_notified_and_stops_on_close(self, store_url: str) -> None:
+        notifications: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
         with self.opened(store_url) as store, self.opened(store_url, store.namespace) as other:
             if store.open(TIMEOUT_S).wakes != "push":
                 return
             listener = threading.Thread(
-                target=store.listen, args=(lambda key, wake: heard.put((key, wake)),), daemon=True
+                target=store.listen, args=(lambda key, wake: notifications.put((key, wake)),), daemon=True
             )
             listener.start()
-            assert heard.get(timeout=TIMEOUT_S) == ("", "")
+            assert notifications.get(timeout=TIMEOUT_S) == ("", "")
             assert other.swap("n/a", None, _document(wake="waiter"), TIMEOUT_S)[0]
-            assert heard.get(timeout=TIMEOUT_S) in (("n/a", "waiter"), ("n/a", ""))
+            assert notifications.get(timeout=TIMEOUT_S) in (("n/a", "waiter"), ("n/a", ""))
             store.close()
             listener.join(3.0)
             assert not listener.is_alive()
@@ -278,13 +278,13 @@ class StoreContract:
                 assert len(versions) == 8
                 assert dict(versions) == {key: version for key, (_, version) in _scan(store, "").items()}
 
-    def test_batch_wakes_listeners_only_for_swaps_that_happened(self, store_url: str) -> None:
-        heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+    def test_batch_notifies_listeners_only_of_successful_swaps(self, store_url: str) -> None:
+        notifications: queue.SimpleQueue[str] = queue.SimpleQueue()
         with ThreadPoolExecutor(1) as threads, self._batching(store_url) as store:
             if store.open(TIMEOUT_S).wakes != "push":
                 return
             _put(store, "n/a")
-            threads.submit(store.listen, lambda key, _: heard.put(key))
-            assert heard.get(timeout=TIMEOUT_S) == ""
+            threads.submit(store.listen, lambda key, _: notifications.put(key))
+            assert notifications.get(timeout=TIMEOUT_S) == ""
             _many(store, [Swap(key, None, _document(wake="waiter")) for key in ("n/a", "n/b", "n/c")])
-            assert {heard.get(timeout=TIMEOUT_S), heard.get(timeout=TIMEOUT_S)} == {"n/b", "n/c"}
+            assert {notifications.get(timeout=TIMEOUT_S), notifications.get(timeout=TIMEOUT_S)} == {"n/b", "n/c"}

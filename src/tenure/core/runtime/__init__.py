@@ -1,1 +1,1 @@
-"""Threads, clocks and event loops: what every backend runs on."""
+"""The threads, clocks and event loops that every backend runs on."""

@@ -1,4 +1,4 @@
-"""Addresses: ``host:port``, ``[v6]:port`` and ``unix:/path``."""
+"""Parses network addresses of the forms ``host:port``, ``[v6]:port`` and ``unix:/path``."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def _is_text(value: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a node listens: ``host`` and ``port`` for TCP, ``path`` for a Unix socket.
+    """A node's address: ``host`` and ``port`` for TCP, or ``path`` for a Unix socket.
 
-    ``parse`` gives equal hosts equal text (lower case, the short form of IPv6), so that ``str(address)`` can be a node's id.
+    ``parse`` normalizes the host (lower case, compressed IPv6), so that ``str(address)`` can serve as a node id.
     """
 
     host: str = ""
@@ -32,19 +32,19 @@ class Address:
 
     @classmethod
     def parse(cls, text: str, *, what: str = "address") -> Address:
-        """Read one address. Raises UsageError, with the text, the mistake and the accepted forms."""
+        """Parse a single address. Raises UsageError if it is invalid, using ``what`` as its name in the message."""
         if not isinstance(text, str):
-            raise UsageError(f"{what} must be a str, not {type(text).__name__}", _FORMS)
+            raise UsageError(f"{what} must be a string, got {type(text).__name__}", _FORMS)
         text = text.strip()
         if not text.startswith("unix:") and ("@" in text or "=" in text):
-            # It is not quoted, because it may be a store's URL with a password.
+            # Leave the value out of the message, because it may be a store URL that contains a password.
             raise UsageError(f"{what} looks like a URL", _FORMS)
         if "\0" in text or not _is_text(text):
-            raise UsageError(f"{what} {text!r} has a character that no address has", _FORMS)
+            raise UsageError(f"{what} {text!r} contains an invalid character", _FORMS)
         if text.startswith("unix:"):
             path = text[5:]
             if not path:
-                raise UsageError(f"{what} {text!r} names no path", _FORMS)
+                raise UsageError(f"{what} {text!r} has no socket path", _FORMS)
             if len(path.encode()) > UNIX_PATH_MAX_BYTES:
                 raise UsageError(
                     f"{what} {text!r}: the path is longer than {UNIX_PATH_MAX_BYTES} bytes", "choose a shorter path"
@@ -52,8 +52,8 @@ class Address:
             return cls(path=path)
         if any(char in ";," or char.isspace() for char in text):
             raise UsageError(
-                f"{what} {text!r} looks like several",
-                "separate addresses by commas, where several are taken; " + _FORMS,
+                f"{what} {text!r} looks like more than one address",
+                "if a list is allowed here, separate the addresses with commas; " + _FORMS,
             )
         if text.startswith("["):
             host, bracket, rest = text[1:].partition("]")
@@ -64,7 +64,7 @@ class Address:
                 host = str(ipaddress.IPv6Address(host))
             except ValueError:
                 if "%" not in host:
-                    raise UsageError(f"{what} {text!r}: there is no IPv6 address in the brackets", _FORMS) from None
+                    raise UsageError(f"{what} {text!r}: the brackets must contain an IPv6 address", _FORMS) from None
         else:
             host, colon, port_text = text.rpartition(":")
             if not colon:
@@ -75,7 +75,8 @@ class Address:
             raise UsageError(f"{what} {text!r} has no host", _FORMS)
         if "%" in host:
             raise UsageError(
-                f"{what} {text!r} has a zone, and means another host on each machine", "use one that is not link-local"
+                f"{what} {text!r} has an IPv6 zone id, which is only meaningful on one machine",
+                "use an address that is not link-local",
             )
         if not (port_text.isascii() and port_text.isdigit()) or int(port_text) > 65_535:
             raise UsageError(f"{what} {text!r}: the port is not a number from 0 to 65535", _FORMS)
@@ -87,7 +88,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it, judging by the text."""
+        """Whether this is a Unix socket or a loopback address. Host names are not resolved."""
         return self.is_unix or self.host in ("localhost", "::1") or self.host.startswith("127.")
 
     def __str__(self) -> str:

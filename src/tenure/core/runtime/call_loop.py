@@ -1,6 +1,6 @@
-"""The I/O thread's inbox: callers start calls here, and a backend carries them out.
+"""The work queue of the I/O thread, through which application threads start backend calls.
 
-Any thread may hand work over with ``post``. It wakes the I/O thread once per burst.
+Any thread may queue work with ``post``. A burst of posts wakes the I/O thread only once.
 """
 
 from __future__ import annotations
@@ -21,50 +21,50 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Call(Protocol[T_co]):
-    """What a caller starts and waits for. It gives ``waiter`` one value or error, whatever happens. Its methods run on the I/O thread."""
+    """A backend operation. It always delivers exactly one result or error to ``waiter``, and runs on the I/O thread."""
 
     waiter: Waiter | None
 
     def begin(self) -> None: ...
     def give_up(self) -> None:
-        """The caller was interrupted, before or after the result. Leases that the call was granted must be released."""
+        """Abandon the call because its caller was interrupted. Any leases that it was granted must be released."""
 
     def on_stopped(self) -> None:
-        """The backend has stopped. The caller gets an error. This may run on the caller's thread."""
+        """Fail the call because the backend has stopped. This may run on the calling thread."""
 
 
 class OpenCall(Protocol):
-    """A call that may wait for long, and must end when the coordinator closes."""
+    """A long-running call that must be ended when the coordinator closes."""
 
     def close(self) -> None: ...
 
 
 class LoopListener:
-    """A part of a backend that reacts to its loop. Called on the I/O thread."""
+    """A backend component that receives the loop's lifecycle events. All methods run on the I/O thread."""
 
     def catch_up(self) -> None:
-        """Finish what callers' threads have left: see ``CallLoop.ensure_beat``."""
+        """Do the work that application threads have deferred. See ``CallLoop.schedule_catch_up``."""
 
     def time_jumped(self) -> None:
-        """The process stood still for a while, so timers may be late."""
+        """Called after the process was paused, when timers may be overdue."""
 
     def closing(self) -> None:
-        """The coordinator begins to close."""
+        """Called when the coordinator starts closing."""
 
     def stopping(self) -> None:
-        """The holders have had their time, and the loop stops next."""
+        """Called just before the loop stops, once lease holders have finished or run out of time."""
 
 
 class CallLoop:
-    """The calls of one backend in one process.
+    """Executes the calls of one backend in one process.
 
     Attributes:
-        clock: seconds by this machine. Deadlines and leases count by it.
-        listeners: the parts of the backend, in the order in which they hear of events.
+        clock: the local monotonic clock, in seconds, that is used for timeouts and lease deadlines.
+        listeners: the backend's components, in the order in which they are notified.
         open_calls: the calls to end when the coordinator closes.
-        closing: no new call is accepted.
-        stopped: nothing is sent any more.
-        thread: the identity of the I/O thread, once it has run.
+        closing: whether new calls are rejected.
+        stopped: whether the loop has stopped sending requests.
+        thread: the I/O thread's identifier, or 0 until it has run.
     """
 
     listeners: Sequence[LoopListener] = ()
@@ -73,7 +73,7 @@ class CallLoop:
         self._env = env
         self._process = this_process()
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        # How often the inbox was emptied, and that number when the I/O thread was last woken.
+        # The number of times the queue has been drained, and its value when the I/O thread was last woken.
         self._drained = 0
         self._woken_after = -1
         self.clock = env.clock
@@ -85,11 +85,11 @@ class CallLoop:
         self.stopped = False
         self.thread = 0
 
-    # From any thread.
+    # These methods may be called from any thread.
 
     @property
     def forked(self) -> bool:
-        """Whether this is a child of the process that made the loop. The child must not use it."""
+        """Whether this process is a forked child of the loop's creator, and therefore must not use the loop."""
         return this_process() is not self._process
 
     @property
@@ -101,7 +101,7 @@ class CallLoop:
         return self._env.wall()
 
     def start(self, call: Call[Any], waiter: Waiter | None) -> None:
-        """Begin a call. ``waiter`` gets its result, whatever happens."""
+        """Start a call. ``waiter`` always receives a result or an error, even if the loop has stopped."""
         call.waiter = waiter
         if self.stopped or not self.post(call.begin):
             call.on_stopped()
@@ -109,7 +109,8 @@ class CallLoop:
     def post(self, work: Callable[..., object], *args: Any) -> bool:
         """Run ``work`` on the I/O thread soon. Returns False if that thread has ended."""
         self._inbox.append((work, args))
-        # Read after the append, and counted before the other side takes anything: no item is left without a wake-up.
+        # The counter is read after the append, and ``_drain`` increments it before it pops, so no wake-up is ever
+        # missed.
         drained = self._drained
         if self._woken_after != drained:
             try:
@@ -118,48 +119,49 @@ class CallLoop:
                 if not is_closed_loop(error):
                     raise
                 return False
-            # Only now: a signal may interrupt this thread before the wake-up, and others must still be able to wake the I/O thread.
+            # Set this only after the wake-up. If a signal interrupts this thread earlier, other threads must still wake
+            # the I/O thread.
             self._woken_after = drained
         return True
 
     def run_or_post(self, work: Callable[..., object], *args: Any) -> None:
-        """Run ``work`` on the I/O thread: now if this is it."""
+        """Run ``work`` immediately if called on the I/O thread, and otherwise queue it for that thread."""
         if self.on_thread:
             work(*args)
         else:
             self.post(work, *args)
 
     def wake_soon(self, wake: Callable[[], object]) -> None:
-        """Wake a caller's thread at the end of this turn. It needs the interpreter, which the I/O thread still has until then."""
+        """Wake a waiting thread at the end of this loop iteration, since it cannot get the GIL before then."""
         if self.on_thread and not self.stopped:
             self._env.call_soon(wake)
         else:
             wake()
 
-    def ensure_beat(self) -> None:
-        """Let the I/O thread call ``catch_up`` within half a second."""
-        # A stopped loop no longer recognizes its own thread, so ``catch_up`` would ask for itself again without end.
+    def schedule_catch_up(self) -> None:
+        """Make sure that the I/O thread calls ``catch_up`` within half a second."""
+        # A stopped loop no longer recognizes its own thread, so ``catch_up`` would keep rescheduling itself forever.
         if not self.stopped:
             self.post(self.catch_up)
 
-    def stood_still_s(self) -> float:
-        """For how many seconds this process has stood still. 0.0 if it runs, or if the backend cannot tell."""
+    def paused_s(self) -> float:
+        """Return the length of a recent pause of this process in seconds, or 0.0 if none was detected."""
         return 0.0
 
     def error(self) -> str:
-        """Why the backend cannot reach its servers, or empty."""
+        """Return why the backend cannot reach its servers, or an empty string if it can."""
         return ""
 
-    # On the I/O thread.
+    # These methods run on the I/O thread.
 
     @property
     def callers_busy(self) -> bool:
-        """Whether a caller's thread is handling a request itself, so it may have a grant that this thread cannot see yet."""
+        """Whether an application thread is reading a response itself, and may have a lease that is not tracked yet."""
         return False
 
     @property
     def live(self) -> int:
-        """The number of calls that are under way. A closing coordinator gives them a moment."""
+        """The number of calls in flight. A closing coordinator waits briefly for them."""
         return 0
 
     def catch_up(self) -> None:
@@ -167,13 +169,13 @@ class CallLoop:
             listener.catch_up()
 
     def stop(self) -> None:
-        """Stop for good. Every call that is under way must end."""
+        """Stop permanently. Subclasses must also end all calls that are in flight."""
         self.stopped = self.closing = True
-        # The system may give the same identity to another thread later.
+        # The operating system may reuse the identifier for another thread.
         self.thread = 0
 
     def _drain(self) -> None:
-        # See ``stop``.
+        # A stopped loop must not record a thread identifier, because the operating system may reuse it.
         self.thread = 0 if self.stopped else threading.get_ident()
         self._drained += 1
         inbox = self._inbox
@@ -183,7 +185,7 @@ class CallLoop:
                 work(*args)
             except BaseException:
                 logger.exception("client.broke in=%s", getattr(work, "__qualname__", work))
-                self._broke(getattr(work, "__self__", None))
+                self._on_internal_error(getattr(work, "__self__", None))
 
-    def _broke(self, owner: object) -> None:
-        """A method of ``owner`` has raised. If that is a call, the bug must not leave its caller waiting for ever."""
+    def _on_internal_error(self, owner: object) -> None:
+        """Called when a method of ``owner`` raised unexpectedly, so that a subclass can fail the affected call."""

@@ -1,7 +1,4 @@
-"""Clocks, timers and random numbers of this machine.
-
-Knows: asyncio, uvloop (where a loop is made), os. Must not know: leases, any backend.
-"""
+"""Access to the real clocks, timers and random numbers, behind an interface that simulations can replace."""
 
 from __future__ import annotations
 
@@ -21,13 +18,13 @@ from typing import Any, Protocol
 
 from tenure.core.errors import UsageError
 
-# A timer may be this late after the machine was suspended.
+# The longest delay that is left to the event loop's own timers, which do not advance while the machine is suspended.
 TIMER_TRUSTED_S = 60.0
 
 boot_clock: Callable[[], float] = functools.partial(
     time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 )
-"""Return seconds on a monotonic clock that counts suspension: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
+"""Monotonic seconds, including time spent suspended: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
 
 class Timer(Protocol):
@@ -37,13 +34,13 @@ class Timer(Protocol):
 
 
 class Timers(Protocol):
-    """The clocks and the loop that a backend runs on. A simulation has its own. Times are in seconds. Call the methods on the loop."""
+    """The clocks and event loop that a backend runs on. Times are in seconds. Call the methods on the loop's thread."""
 
     def clock(self) -> float:
-        """Return a monotonic time that counts suspension (CLOCK_BOOTTIME on Linux)."""
+        """Return a monotonic time that includes time spent suspended (CLOCK_BOOTTIME on Linux)."""
 
     def wall(self) -> float:
-        """Return seconds since 1970. Use it only for the first token and for people."""
+        """Return the Unix time. Use it only to seed the first fencing token and for display."""
 
     @property
     def random(self) -> random.Random: ...
@@ -52,20 +49,20 @@ class Timers(Protocol):
         """Return unpredictable bytes, for ids and nonces."""
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
-        """Call ``fn`` after ``delay_s`` by ``clock``. After a suspension this may be up to a minute late."""
+        """Call ``fn`` after ``delay_s`` seconds. If the machine is suspended, the call may be up to a minute late."""
 
     def call_soon(self, fn: Callable[..., object], *args: object) -> Timer: ...
     def call_from_thread(self, fn: Callable[..., object], *args: object) -> None:
-        """Like ``call_soon``, from any thread."""
+        """The thread-safe version of ``call_soon``."""
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]: ...
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop, of uvloop if that is installed.
+    """Return a new event loop, using uvloop if it is installed.
 
     Raises:
-        UsageError: the loop cannot run in this program: its callers would wait for ever.
+        UsageError: a background event loop cannot work in this process, for example because of monkey-patching.
     """
     check_threads()
     try:
@@ -73,9 +70,11 @@ def new_loop() -> asyncio.AbstractEventLoop:
     except ImportError:
         if selectors.DefaultSelector.__module__ != selectors.__name__:
             other = selectors.DefaultSelector.__module__
-            raise UsageError(f"{other} has replaced the selectors that I/O needs", "install uvloop") from None
+            raise UsageError(
+                f"{other} has monkey-patched the selectors module, which tenure's I/O thread needs", "install uvloop"
+            ) from None
         loop = asyncio.new_event_loop()
-        # asyncio's own clock is ``time.monotonic``, which freezegun stops, and no timeout would end.
+        # asyncio uses ``time.monotonic``, which freezegun freezes, so timeouts would never fire in such tests.
         loop.time = _loop_clock  # type: ignore[method-assign]
         return loop
     return uvloop.new_event_loop()
@@ -86,30 +85,31 @@ def _loop_clock() -> float:
 
 
 def check_threads() -> None:
-    """Raise UsageError if I/O cannot have a thread of its own."""
+    """Raise UsageError if this process cannot run a real I/O thread."""
     if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
         raise UsageError(
-            f"{_thread.start_new_thread.__module__} has replaced the threads that I/O needs",
-            "patch without threads (gevent: monkey.patch_all(thread=False)), or use another kind of worker (gunicorn: gthread)",
+            f"{_thread.start_new_thread.__module__} has monkey-patched threading, but tenure needs a real I/O thread",
+            "leave threads unpatched (gevent: monkey.patch_all(thread=False)), "
+            "or use another worker class (gunicorn: gthread)",
         )
     for name in ("_interpreters", "_xxsubinterpreters"):
         with contextlib.suppress(ImportError):
             interpreters = importlib.import_module(name)
             if interpreters.get_current() != interpreters.get_main():
                 raise UsageError(
-                    "this is not the process's main interpreter, which I/O needs",
-                    "call tenure from the main one (mod_wsgi: WSGIApplicationGroup %{GLOBAL})",
+                    "tenure cannot run in a subinterpreter",
+                    "use the main interpreter (mod_wsgi: WSGIApplicationGroup %{GLOBAL})",
                 )
             return
 
 
 def process_id() -> int:
-    """Return this process's id. A forked child has another."""
+    """Return the id of the current process."""
     return os.getpid()
 
 
 def is_closed_loop(error: RuntimeError) -> bool:
-    """Return whether a closed event loop raised this error. A signal handler may raise a RuntimeError at the same place."""
+    """Return whether the error means that the event loop is closed, as opposed to coming from a signal handler."""
     return error.args == ("Event loop is closed",)
 
 
@@ -119,14 +119,14 @@ def entropy(count: int) -> bytes:
 
 
 def default_node_id() -> str:
-    """Return the name that people see for this process: ``hostname:pid``."""
+    """Return the default display name of this process, ``hostname:pid``."""
     return f"{socket.gethostname()}:{os.getpid()}"
 
 
 class _LongTimer:
-    """A timer that counts suspension. The loop's own timers do not, so this one reads the clock at least once a minute.
+    """A timer that includes time spent suspended, by checking the clock at least once a minute.
 
-    The readings are spread at random: a hundred thousand timers at once would block the loop for a third of a second.
+    The checks are jittered, because 100,000 timers firing together would block the loop for a third of a second.
     """
 
     __slots__ = ("_due", "_env", "_fn", "_timer")
@@ -136,14 +136,14 @@ class _LongTimer:
         self._due = env.clock() + delay_s
         self._fn = fn
         self._timer: Timer | None = None
-        self._look()
+        self._check()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         left_s = self._due - self._env.clock()
         if left_s > 0:
             pause_s = self._env.random.uniform(TIMER_TRUSTED_S / 2, TIMER_TRUSTED_S)
-            self._timer = self._env.call_later(min(left_s, pause_s), self._look)
+            self._timer = self._env.call_later(min(left_s, pause_s), self._check)
         else:
             self._fn()
 
@@ -153,7 +153,7 @@ class _LongTimer:
 
 
 class LoopEnv:
-    """See ``Timers``: this machine, on one asyncio loop."""
+    """The real implementation of ``Timers``, on an asyncio event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -176,7 +176,7 @@ class LoopEnv:
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         task = self._loop.create_task(work, name=name)
-        # The loop keeps only a weak reference to a task; one without another is collected while it runs.
+        # The loop only keeps weak references to tasks, so keep a strong one until the task is done.
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -1,4 +1,4 @@
-"""Imports of optional packages: an error names the extra to install."""
+"""Turns a failed import of an optional dependency into an error that names the extra to install."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class MissingExtra(UsageError, ModuleNotFoundError):
 
 @contextmanager
 def extra(name: str) -> Iterator[None]:
-    """Wrap the imports that need the extra ``name`` of ``pyproject.toml``."""
+    """Wrap imports that require the optional extra ``name``, raising ``MissingExtra`` if one fails."""
     try:
         yield
     except ModuleNotFoundError as error:

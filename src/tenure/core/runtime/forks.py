@@ -1,7 +1,7 @@
-"""State that belongs to one process. A forked child gets its own, on first use.
+"""Per-process state that a forked child re-creates on first use.
 
-Servers written in C, such as uWSGI, fork without Python's at-fork hooks. So every look compares the process id, as the connection pools
-of redis-py and SQLAlchemy do.
+Servers written in C, such as uWSGI, fork without running Python's at-fork hooks. Every access therefore compares the
+process id, as the connection pools of redis-py and SQLAlchemy do.
 """
 
 from __future__ import annotations
@@ -19,20 +19,21 @@ from weakref import WeakSet
 T = TypeVar("T")
 
 _processes: Final[dict[int, object]] = {}
-# The system reuses ids: a child may get the id of an ancestor that has ended.
+# Process ids are reused, so a child could otherwise inherit the entry of a dead ancestor with the same id.
 os.register_at_fork(after_in_child=_processes.clear)
 
 
 def this_process() -> object:
-    """Return an object that stands for this process. A forked child gets another one."""
+    """Return an object that identifies the current process. A forked child gets a different one."""
     return _processes.get(os.getpid()) or _processes.setdefault(os.getpid(), object())
 
 
-class ending_children:
-    """Surround the user's code on one of our threads. A child that this code forks exits when it leaves the block, as a program would.
+class exit_forked_child:
+    """Wraps user code on tenure's threads, so that a child forked by that code exits when it leaves the block.
 
-    Otherwise the child would continue the thread's loop, and its parent would wait for it for ever. This is a class because
-    ``contextlib.contextmanager`` assigns to an exception's ``__traceback__``, which fails for a frozen dataclass.
+    Otherwise the child would continue the thread's loop, and its parent would wait for it forever. This is a class
+    because ``contextlib.contextmanager`` assigns to an exception's ``__traceback__``, which fails for a frozen
+    dataclass.
     """
 
     def __enter__(self) -> None:
@@ -55,9 +56,10 @@ class ending_children:
 
 
 class PerProcess(Generic[T]):
-    """One value for each process, which ``make`` creates on first use.
+    """Holds a separate value for each process, created by ``make`` on first use.
 
-    A child keeps its parent's value untouched. Closing or collecting it could end connections that the parent still uses.
+    A forked child keeps a reference to its parent's value, because closing or garbage-collecting it could close
+    connections that the parent still uses.
     """
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -67,11 +69,11 @@ class PerProcess(Generic[T]):
 
     @property
     def lock(self) -> threading.RLock:
-        """Held while ``make`` runs. Each process has its own: a thread of the parent may have held one during the fork."""
+        """The lock held while ``make`` runs. It is per process, because the parent's may be locked during a fork."""
         return self._locks.setdefault(this_process(), threading.RLock())
 
     def get(self) -> T:
-        """Return the value of this process. Raises what ``make`` raises; the next call tries again."""
+        """Return this process's value. If ``make`` raises, the exception propagates and the next call retries."""
         process = this_process()
         if process not in self._made:
             with self.lock:
@@ -84,20 +86,21 @@ class PerProcess(Generic[T]):
         return self._made.get(this_process())
 
     def forget(self) -> None:
-        """Let the next ``get`` of this process make a new value."""
+        """Discard this process's value, so that the next ``get`` creates a new one."""
         self._made.pop(this_process(), None)
 
     def set(self, value: T) -> None:
-        """Give this process a value that exists already."""
+        """Set this process's value without calling ``make``."""
         self._made[this_process()] = value
 
 
-# Descriptors. A copy in a forked child would keep a lock, a port or a connection of a process that has ended, and block its successor.
+# File descriptors. A copy inherited by a forked child would keep a lock, port or connection open after the parent
+# exits, and block the process that replaces the parent.
 
 
 class _Descriptor(Protocol):
     def fileno(self) -> int:
-        """Return -1 when it is closed."""
+        """Return the file descriptor, or -1 if it is closed."""
 
 
 _descriptors: WeakSet[_Descriptor] = WeakSet()
@@ -110,7 +113,7 @@ def release_after_fork(descriptor: _Descriptor) -> None:
 
 
 def release_connection_after_fork(transport: BaseTransport) -> None:
-    """Do the same for a connection of an event loop, whose socket cannot be referenced weakly."""
+    """Like ``release_after_fork``, for an asyncio transport, whose socket does not support weak references."""
     _connections.add(transport)
 
 
@@ -119,7 +122,8 @@ def _release_all() -> None:
     numbers = [number for each in found if each is not None and (number := each.fileno()) >= 0]
     if not numbers:
         return
-    # Replaced, not closed: an owner that still uses the number would close another file that got it later.
+    # Point the descriptors at /dev/null instead of closing them. Otherwise their numbers could be reused, and the
+    # original owner would later close an unrelated file.
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for number in numbers:
         os.dup2(nothing, number, inheritable=False)

@@ -1,4 +1,4 @@
-"""The thread that a client's I/O runs on, and what happens to it when the interpreter ends."""
+"""The background thread that runs a client's I/O, and its cleanup at interpreter exit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 E_co = TypeVar("E_co", bound=LoopEnv, covariant=True)
 
 JOIN_S: Final = 2.0
-# How long the end of a loop waits for a thread that resolves host names.
+# How long shutdown waits for a thread that is resolving a host name.
 RESOLVER_S: Final = 0.25
 
 
@@ -34,13 +34,14 @@ _here: Final = _IoThreadState()
 
 
 class IoThread(Generic[E_co]):
-    """A daemon thread with an event loop of its own.
+    """A daemon thread that runs its own event loop.
 
-    A daemon thread lets a program end although it forgot ``close``. Before that, ``at_exit`` lets the client send its last requests.
+    Because it is a daemon, the program can exit without calling ``close``. Hooks registered with ``at_exit`` let the
+    client send its last requests first.
 
     Attributes:
-        env: the env of the loop, made by ``make_env``.
-        at_end: runs before the loop is closed, for at most ``JOIN_S``.
+        env: the loop's environment, created by ``make_env``.
+        at_end: a coroutine function that runs for at most ``JOIN_S`` seconds before the loop is closed.
     """
 
     def __init__(self, name: str, make_env: Callable[[asyncio.AbstractEventLoop], E_co]) -> None:
@@ -52,7 +53,7 @@ class IoThread(Generic[E_co]):
         try:
             self._thread.start()
         except BaseException:
-            # Ctrl-C: the caller does not get this object, but the thread may already run.
+            # After Ctrl-C the caller never receives this object, but the thread may already be running.
             self._loop.call_soon_threadsafe(self._loop.stop)
             raise
 
@@ -81,7 +82,8 @@ class IoThread(Generic[E_co]):
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             self.env.close()
             self._loop.close()
-            # The program may fork next. One thread that still waits for a name server ends the wait for all.
+            # Join the resolver threads, because the program may fork next. Stop waiting as soon as one is stuck in a
+            # DNS lookup.
             for resolver in resolvers:
                 resolver.join(RESOLVER_S)
                 if resolver.is_alive():
@@ -92,15 +94,15 @@ class IoThread(Generic[E_co]):
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the loop, and block until it is done. From another thread."""
+        """Run a coroutine on the loop from another thread, and block until it is done."""
         return self.start(work).result()
 
     def call(self, work: Callable[..., object], *args: object) -> None:
-        """Call ``work`` on the loop soon. From any thread. Raises RuntimeError if the loop has ended."""
+        """Schedule ``work`` on the loop from any thread. Raises RuntimeError if the loop is closed."""
         self._loop.call_soon_threadsafe(work, *args)
 
     def stop(self) -> None:
-        """End the loop and its thread, within ``JOIN_S``. Called on the thread itself, it only ends the loop."""
+        """Stop the loop and, unless called on the I/O thread itself, wait up to ``JOIN_S`` for the thread to exit."""
         if self._process is not this_process():
             return
         try:
@@ -112,11 +114,11 @@ class IoThread(Generic[E_co]):
 
 
 class IoService(Generic[T]):
-    """Something that starts on an I/O thread and ends with it, even if the thread that waited for its start was interrupted.
+    """A service that runs on an I/O thread and is stopped with it, even if the wait for its startup was interrupted.
 
     Args:
-        begin: starts it. If cancelled, it must leave nothing behind.
-        end: ends it. May be called twice.
+        begin: starts the service. It must clean up after itself if it is cancelled.
+        end: stops the service. It may be called twice.
     """
 
     def __init__(
@@ -130,17 +132,17 @@ class IoService(Generic[T]):
         self._over = False
         self._beginning: asyncio.Task[Any] | None = None
         self._made: T | None = None
-        io.at_end = self._leave
+        io.at_end = self._stop
 
     async def begin(self) -> T:
-        """Start it, once. On the thread's loop."""
+        """Start the service. Call this once, on the I/O thread's loop."""
         if self._over:
             raise asyncio.CancelledError
         self._beginning = asyncio.current_task()
         made = self._made = await self._begin()
         return made
 
-    async def _leave(self) -> None:
+    async def _stop(self) -> None:
         self._over = True
         if self._beginning is not None and not self._beginning.done():
             self._beginning.cancel()
@@ -150,35 +152,35 @@ class IoService(Generic[T]):
 
 
 class ExitHook:
-    """Runs when the interpreter ends."""
+    """Base class of objects that need to clean up at interpreter exit."""
 
-    def leave(self) -> None:
-        """Must not take longer than a second or two."""
-
-
-# The parent's clients are not a child's to close.
-_leavers: Final[PerProcess[WeakSet[ExitHook]]] = PerProcess(WeakSet)
+    def on_exit(self) -> None:
+        """Clean up. This must not take longer than a second or two."""
 
 
-def at_exit(leaver: ExitHook) -> None:
-    _leavers.get().add(leaver)
+# The hooks are per process, because a forked child must not close its parent's clients.
+_exit_hooks: Final[PerProcess[WeakSet[ExitHook]]] = PerProcess(WeakSet)
 
 
-def forget_exit(leaver: ExitHook) -> None:
-    _leavers.get().discard(leaver)
+def at_exit(hook: ExitHook) -> None:
+    _exit_hooks.get().add(hook)
+
+
+def forget_exit(hook: ExitHook) -> None:
+    _exit_hooks.get().discard(hook)
 
 
 def on_io_thread() -> bool:
-    """Whether the calling thread is an I/O thread, of any client. It must not block: callbacks of ``lost.on_set`` run there."""
+    """Return whether this is any client's I/O thread. Code there, such as ``lost.on_set`` callbacks, must not block."""
     return _here.is_io_thread
 
 
-def _leave_all() -> None:
-    for leaver in list(_leavers.get()):
+def _run_exit_hooks() -> None:
+    for hook in list(_exit_hooks.get()):
         try:
-            leaver.leave()
+            hook.on_exit()
         except Exception:
             logger.exception("client.leave_failed")
 
 
-atexit.register(_leave_all)
+atexit.register(_run_exit_hooks)

@@ -1,4 +1,4 @@
-"""Public names that load with their first use. So a program imports only the parts that it needs."""
+"""Lazy loading of public names, so that an application only imports the parts of tenure that it uses."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from importlib.util import find_spec
 
 
 def loader(module: str, homes: Mapping[str, str]) -> Callable[[str], object]:
-    """Return the ``__getattr__`` of a module. It also loads the modules of a package.
+    """Return a module-level ``__getattr__`` that imports names, and a package's submodules, on first access.
 
     Args:
-        homes: for each module below ``tenure``, its names, separated by spaces. ``public=own`` gives one another name.
+        homes: maps each module below ``tenure`` to the space-separated names that it defines. ``public=own`` exports
+            ``own`` under the name ``public``.
     """
     found = {
         name.partition("=")[0]: (home, name.rpartition("=")[2])

@@ -1,7 +1,7 @@
-"""Keeps log handlers from blocking the threads that leases depend on: a separate thread calls the handlers for them.
+"""Moves log handling off the threads that leases depend on, onto a separate logging thread.
 
-Handlers belong to the program. One may send mail, or write to a pipe that nobody reads. An I/O thread that waited for a handler
-could not renew leases, or report a lost lease in time (I8).
+The application's log handlers can block, for example by sending mail or writing to a full pipe. An I/O thread that was
+stuck in a handler could neither renew leases nor report a lost lease in time (invariant I8).
 """
 
 from __future__ import annotations
@@ -24,55 +24,62 @@ _OURS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
 
 
 class _LoggingThreadState(threading.local):
-    hurries = False
+    must_not_block = False
 
 
 _here = _LoggingThreadState()
 
 
 def log_in_background() -> None:
-    """Let no log handler block the calling thread from now on."""
-    _here.hurries = True
+    """Hand the calling thread's log records to the logging thread from now on, so that handlers cannot block it."""
+    _here.must_not_block = True
     patch_loggers()
 
 
 def patch_loggers() -> None:
-    """Do the same for loggers of modules that were imported since."""
+    """Install the background logging filter on tenure's loggers. Call this again after importing more modules."""
     for name, found in list(logging.root.manager.loggerDict.items()):
-        if isinstance(found, logging.Logger) and name.partition(".")[0] in _OURS and _goes_on not in found.filters:
-            # First, because the program's own filters may block, too, and would see each record twice.
-            found.filters.insert(0, _goes_on)
+        if (
+            isinstance(found, logging.Logger)
+            and name.partition(".")[0] in _OURS
+            and _divert_record not in found.filters
+        ):
+            # This filter goes first, because the application's filters may block too, and would otherwise see each
+            # record twice.
+            found.filters.insert(0, _divert_record)
             found.isEnabledFor = _enabled(found)  # type: ignore[assignment, method-assign]
 
 
 def _enabled(found: logging.Logger) -> Callable[[int], bool]:
-    """Return an ``isEnabledFor`` that never blocks. The original takes a lock, which ``logging.config`` holds while it makes handlers."""
+    """Return a lock-free ``isEnabledFor``. The original takes a lock that ``logging.config`` can hold for long."""
     plain = found.isEnabledFor
 
     def enabled(level: int) -> bool:
-        if not _here.hurries:
+        if not _here.must_not_block:
             return plain(level)
         return not found.disabled and found.manager.disable < level >= found.getEffectiveLevel()
 
     return enabled
 
 
-def _goes_on(record: logging.LogRecord) -> bool:
-    """A logger's filter: return whether the calling thread may call the handlers itself."""
-    return not _here.hurries or not _threads.get().submit(lambda: logging.getLogger(record.name).handle(record))
+def _divert_record(record: logging.LogRecord) -> bool:
+    """A logging filter that diverts the record to the logging thread if the current thread must not block."""
+    return not _here.must_not_block or not _threads.get().submit(lambda: logging.getLogger(record.name).handle(record))
 
 
 class BackgroundThread:
-    """Runs calls in order on a thread of its own, which starts with the first call and ends with ``finish``. Callers never wait.
+    """Runs calls in order on a separate thread, without blocking the submitter.
+
+    The thread starts with the first call, and exits after ``finish``.
 
     Args:
-        most: this many calls may wait. Further ones are dropped.
-        report: called with the number of dropped calls before the next one is accepted.
+        max_queued: the maximum number of queued calls. Further calls are dropped.
+        report: called with the number of dropped calls before the next call is accepted.
     """
 
-    def __init__(self, name: str, most: int, report: Callable[[int], object]) -> None:
+    def __init__(self, name: str, max_queued: int, report: Callable[[int], object]) -> None:
         self._name = name
-        self._most = most
+        self._most = max_queued
         self._report = report
         self._calls: queue.SimpleQueue[Callable[[], object] | threading.Event] = queue.SimpleQueue()
         self._starting = threading.RLock()
@@ -80,7 +87,7 @@ class BackgroundThread:
         self._dropped = 0
 
     def submit(self, call: Callable[[], object]) -> bool:
-        """Queue or drop a call, whose errors are ignored. Returns False if the system refuses a thread."""
+        """Queue a call, or drop it if the queue is full. Returns False if the thread could not be started."""
         if self._calls.qsize() >= self._most:
             self._dropped += 1
             return True
@@ -107,14 +114,14 @@ class BackgroundThread:
                         self._thread = None
                 call.set()
                 continue
-            # Nobody can handle an error here, and other calls wait.
+            # There is nowhere to report an exception from here, and the remaining calls must still run.
             with contextlib.suppress(BaseException):
                 call()
-            # Release the call's objects before the next one comes.
+            # Drop the reference, so that the call's objects are not kept alive while the thread is idle.
             del call
 
     def finish(self, limit_s: float) -> bool:
-        """Wait until all calls so far have run, for at most ``limit_s`` seconds. Returns whether they have."""
+        """Wait up to ``limit_s`` seconds for all queued calls to run, and return whether they did."""
         reached = threading.Event()
         with self._starting:
             thread = self._thread
@@ -127,7 +134,7 @@ class BackgroundThread:
 
 
 def _new_thread() -> BackgroundThread:
-    hint = "the log handlers of this program do not keep up"
+    hint = "the application's log handlers are too slow to keep up"
     return BackgroundThread(
         "tenure-log", QUEUED_MAX, lambda count: logger.warning("log.dropped records=%d hint=%s", count, hint)
     )
@@ -137,7 +144,7 @@ _threads: Final = PerProcess(_new_thread)
 
 
 def flush(limit_s: float = EXIT_S) -> bool:
-    """Wait until the handlers have all records so far, for at most ``limit_s`` seconds. Returns whether they have."""
+    """Wait up to ``limit_s`` seconds for all queued log records to be handled, and return whether they were."""
     return _threads.get().finish(limit_s)
 
 

@@ -1,13 +1,16 @@
-"""What the kernel knows about other processes of this machine: whether one has ended, and whether anything that it started still runs.
+"""Detects that another process on this machine has died, so that its leases can be released without waiting for expiry.
 
-Processes meet at a Unix socket, which tells each of them the other's process id. The kernel reports the end of a process by its *pidfd*.
+Processes connect through a Unix socket, which gives each of them the other's process id, and then watch each other
+through a *pidfd*. A death is only reported once all descendants of the dead process have exited too, because they might
+still be doing its work.
 
-To find what a dead process has left behind, every process marks itself before it counts on this. All that it starts inherits the mark,
-whatever its environment and open files are, and whoever becomes its parent. The mark is a number in a limit that has no effect: how long
-a real-time thread may run, which is over 36,000 years with any mark. A mark begins with that of the process that started this one.
+To make its descendants recognizable, every process sets a *mark*: a random number stored in RLIMIT_RTTIME. Descendants
+inherit resource limits regardless of their environment, open files or later parent, and the limit has no practical
+effect, since every mark amounts to over 36,000 years. A process's mark starts with the bits of its parent's mark.
 
-A process can lose the mark: ``su`` resets all limits. But it cannot hide its age, and the kernel gives an orphan to one of its ancestors.
-So a younger child of the dead process's ancestors counts as left behind, unless its own mark shows another origin.
+A descendant can lose the mark, because ``su`` resets all limits. However, it cannot hide its start time, and the kernel
+reparents an orphan to one of its ancestors. Any younger child of the dead process's ancestors is therefore treated as a
+descendant, unless its own mark shows a different origin.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from tenure.core.runtime.switches import switch_is_on
 
 logger = logging.getLogger(__name__)
 
-# An environment variable. Switch it off, and this process takes no part.
+# The environment variable that turns this mechanism off for a process.
 SWITCH: Final = "TENURE_WITNESS"
 _LIMIT: Final = getattr(resource, "RLIMIT_RTTIME", -1)
 _ROW: Final = b"Max realtime timeout"
@@ -38,16 +41,17 @@ _PARTS: Final = (40, 20, 0)
 _MESSAGE: Final = struct.Struct(">16sQ")
 _CREDENTIALS: Final = struct.Struct("iII")
 _BACKLOG: Final = 1024
-# Between the closing of a dying process's sockets and its end.
+# How long a dying process may take to exit after its sockets have closed.
 _DYING_S: Final = 1.0
 _RETRY_S: Final = 0.05
 _RETRY_MAX_S: Final = 60.0
-_LOOK_GROWTH: Final = 1.25
-# The pause between polls reaches this after about a second. Shorter waits are normal, as when a replacement worker is starting.
+_BACKOFF_FACTOR: Final = 1.25
+# The pause between polls reaches this after about a second. Shorter waits are normal, as when a replacement worker is
+# starting.
 _WARN_AT_PAUSE_S: Final = 0.3
-# Each neighbour costs two descriptors. Together they get a quarter of what this process may open.
-_DESCRIPTORS_PER_NEIGHBOUR: Final = 8
-_LOOKS_MAX: Final = 1000
+# Each peer needs two file descriptors, so this limits all peers to a quarter of the process's descriptors.
+_DESCRIPTORS_PER_PEER: Final = 8
+_SCANS_MAX: Final = 1000
 _IDS_PER_TICK: Final = 1000
 _SYS_PIDFD_OPEN: Final = 434
 
@@ -55,18 +59,18 @@ _mark_of_process: dict[int, int] = {}
 
 
 class LoopServices(Protocol):
-    """What ``Neighbours`` needs besides the running event loop."""
+    """The services that ``ProcessMonitor`` needs in addition to the running event loop."""
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> object: ...
     def on_work_thread(self, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
-        """Run ``work`` on another thread, and then ``done`` with its exception on the loop."""
+        """Run ``work`` on another thread, and then call ``done`` on the loop with its exception or None."""
 
 
 def open_process(process: int) -> int:
-    """Return a descriptor that is readable once the process has ended. Raises ProcessLookupError, or another OSError."""
+    """Return a pidfd, which becomes readable when the process exits. Raises OSError, such as ProcessLookupError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(process)
-    # Python has that function only if the system that it was built on had it, and conda's builds do not.
+    # Some Python builds, including conda's, lack ``os.pidfd_open`` because they were compiled on older systems.
     import ctypes
 
     arguments = map(ctypes.c_long, (_SYS_PIDFD_OPEN, process, 0))
@@ -77,7 +81,7 @@ def open_process(process: int) -> int:
 
 
 def own_mark() -> int:
-    """Mark this process, once. Returns the mark; 0: nobody could find all that this process has started."""
+    """Mark this process on first use, and return the mark, or 0 if its descendants cannot be tracked reliably."""
     process = os.getpid()
     if process not in _mark_of_process:
         _mark_of_process[process] = _set_mark()
@@ -89,9 +93,10 @@ def _set_mark() -> int:
     if inherited == resource.RLIM_INFINITY:
         inherited = _MARKED
     if most != resource.RLIM_INFINITY or inherited >> 60 != 1:
-        return 0  # Somebody uses this limit.
+        return 0  # The limit is already being used for its real purpose.
     free = next((part for part in _PARTS if not inherited >> part & ((1 << _PART_BITS) - 1)), None)
-    # Below three others this process shares the mark of the last one. So it seems to run for as long as that one.
+    # A mark has room for three generations. Deeper processes share their ancestor's mark, so they appear to be alive as
+    # long as that ancestor is.
     mark = (
         inherited
         if free is None
@@ -104,15 +109,15 @@ def _set_mark() -> int:
         return mark
     except (OSError, ValueError) as error:
         logger.debug("witness.unmarked reason=%s", error)
-    return 0  # A child may be older than the mark.
+    return 0  # The mark could not be set, or an existing child process has not inherited it.
 
 
 class Origin(NamedTuple):
-    """Where a process came from.
+    """The start time and ancestry of a process.
 
     Attributes:
-        started: in ticks since the machine's start.
-        ancestors: the processes that may adopt its orphans.
+        started: the start time, in clock ticks since boot.
+        ancestors: the ids of the processes that may adopt its orphans.
     """
 
     started: int
@@ -120,15 +125,15 @@ class Origin(NamedTuple):
     process: int
 
     def came_after(self, process: int, started: int) -> bool:
-        """Whether another process is older, such as the helper that ``multiprocessing`` starts just before a worker.
+        """Return whether this process started after the given one, which therefore cannot be its descendant.
 
-        Within one tick, process ids give the order, unless they have wrapped around.
+        If both started in the same clock tick, process ids decide the order, unless they have wrapped around.
         """
         return started < self.started or (started == self.started and 0 < self.process - process < _IDS_PER_TICK)
 
 
 def origin_of(process: int) -> Origin:
-    """Raises OSError if the process has ended, or this one cannot see its ancestors."""
+    """Read the origin of a process from /proc. Raises OSError if it has exited or its ancestors are not visible."""
     parent, started = _parent_and_start(process)
     ancestors = {0, 1}
     while parent not in ancestors:
@@ -140,22 +145,26 @@ def origin_of(process: int) -> Origin:
 def _parent_and_start(process: int) -> tuple[int, int]:
     file = os.open(f"/proc/{process}/stat", os.O_RDONLY)
     try:
-        # The program's name is in brackets, and may contain any characters.
+        # The command name is in parentheses and may contain any character, so split at the last one.
         fields = os.read(file, 4096).rpartition(b")")[2].split(maxsplit=20)
     finally:
         os.close(file)
     return int(fields[1]), int(fields[19])
 
 
-def left_running(mark: int, origin: Origin) -> int | None:
-    """Return a running process that the one with this mark may have started. Raises OSError if this process cannot see all."""
+def find_running_descendant(mark: int, origin: Origin) -> int | None:
+    """Return the id of a running process that may descend from the process with this mark, or None.
+
+    Raises OSError if /proc does not show all processes.
+    """
     with open("/proc/self/mounts", "rb") as file, open("/proc/self/limits", "rb") as limits:
         shown = not any(b"hidepid=" in line for line in file if line.split()[1] == b"/proc") and _ROW in limits.read()
     if not shown or os.readlink("/proc/self") != str(os.getpid()):
         raise PermissionError("/proc does not show the limits of all processes")
     cleared = {0, *origin.ancestors}
-    for _ in range(_LOOKS_MAX):
-        # A process may fork and end before it is read, and its child may do the same. So look until all are cleared.
+    for _ in range(_SCANS_MAX):
+        # A process may fork and exit between the listing and the read, so repeat until a listing shows no unchecked
+        # process.
         unknown = {int(entry) for entry in os.listdir("/proc") if entry.isdecimal()} - cleared
         if not unknown:
             return None
@@ -169,12 +178,13 @@ def left_running(mark: int, origin: Origin) -> int | None:
                     and not _has_ended(process)
                 ):
                     return process
-                # A parent that is not cleared yet may end, and leave this process as an orphan.
+                # If the parent has not been ruled out yet, it may exit and orphan this process, so check the process
+                # again.
                 if not young or parent in cleared:
                     cleared.add(process)
             except (FileNotFoundError, ProcessLookupError):
                 cleared.add(process)
-    raise TimeoutError("new processes come too fast")
+    raise TimeoutError("new processes are starting faster than they can be checked")
 
 
 def _may_descend(process: int, mark: int, *, adopted: bool) -> bool:
@@ -182,7 +192,7 @@ def _may_descend(process: int, mark: int, *, adopted: bool) -> bool:
     found = _mark_of(process)
     if found >> part == mark >> part:
         return True
-    # A program that ``su`` has started may have marked itself anew. So the mark of another user proves nothing.
+    # A program started by ``su`` may have set a fresh mark, so the mark of another user's process does not rule it out.
     return adopted and (found >> 60 != 1 or os.stat(f"/proc/{process}").st_uid != os.geteuid())
 
 
@@ -190,35 +200,35 @@ def _mark_of(process: int) -> int:
     try:
         return resource.prlimit(process, _LIMIT)[0]
     except PermissionError:
-        # Of another user. This way takes ten times as long.
+        # The process belongs to another user. Reading /proc works for those too, but is ten times slower.
         with open(f"/proc/{process}/limits", "rb") as file:
             value = file.read().partition(_ROW)[2].split(maxsplit=1)[:1]
         return int(value[0]) if value and value[0].isdigit() else 0
 
 
 def _has_ended(process: int) -> bool:
-    """Whether the process has ended, even if its parent has not taken notice yet."""
-    life = open_process(process)
+    """Return whether the process has exited, even if it is still a zombie."""
+    pidfd = open_process(process)
     try:
-        # Not ``select``, which refuses descriptors from 1,024 on.
+        # Use ``poll``, because ``select`` cannot handle file descriptors of 1024 and above.
         poller = select.poll()
-        poller.register(life, select.POLLIN)
+        poller.register(pidfd, select.POLLIN)
         return bool(poller.poll(0))
     finally:
-        os.close(life)
+        os.close(pidfd)
 
 
-class Neighbour:
-    """Another process, at the other end of a socket.
+class PeerProcess:
+    """Another local process, connected through the Unix socket.
 
     Attributes:
-        clients: the ids that it wants to be known by when it dies.
-        mark: its mark.
-        welcomed: it has accepted the connection.
+        clients: the client ids to report when the process dies.
+        mark: the mark that identifies its descendants.
+        accepted: whether it has accepted the connection.
 
     Raises:
-        PermissionError: it belongs to another user, who could claim the leases of this one's processes.
-        OSError: it has ended already.
+        PermissionError: the process belongs to another user, who must not be able to release this user's leases.
+        OSError: the process has already exited.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -232,17 +242,18 @@ class Neighbour:
         self.clients: dict[bytes, None] = {}
         self.mark = 0
         self.origin = origin_of(self.process)
-        self.welcomed = self.process == os.getpid()
+        self.accepted = self.process == os.getpid()
 
 
-class Neighbours:
-    """The processes of one user and container that meet at one place: a Unix socket without a file.
+class ProcessMonitor:
+    """Watches the other processes of the same user and container that connect to one abstract Unix socket.
 
-    The first one that comes listens there, and sees the end of all others. They see its end, and one of them takes its place.
+    The first process listens on the socket and watches all the others. They watch it in turn, and one of them takes
+    over the socket when it exits.
 
     Args:
-        place: names the socket.
-        died: called with the client ids of a process when it has ended, and all that it had started.
+        place: the base name of the socket.
+        died: called with the client ids of a process once that process and all its descendants have exited.
     """
 
     def __init__(self, env: LoopServices, place: str, died: Callable[[list[bytes]], object]) -> None:
@@ -252,86 +263,86 @@ class Neighbours:
         self._died = died
         self._clients: dict[bytes, None] = {}
         self._listener: socket.socket | None = None
-        self._known: dict[Neighbour, int] = {}
+        self._known: dict[PeerProcess, int] = {}
         self._closed = False
         self._pause_s = _RETRY_S
-        self._meet()
+        self._connect()
 
     def close(self) -> None:
         self._closed = True
         self._stop_listening()
-        for neighbour in list(self._known):
-            self._forget(neighbour)
+        for peer in list(self._known):
+            self._forget(peer)
 
     def register(self, client_id: bytes) -> None:
-        """When this process has died, let the others call ``died`` with this id."""
+        """Ask the peers to call their ``died`` callback with this client id when this process dies."""
         self._clients[client_id] = None
-        self._tell(client_id, own_mark(), *self._known)
+        self._send(client_id, own_mark(), *self._known)
 
     def unregister(self, client_id: bytes) -> None:
-        """Let the others forget an id."""
+        """Tell the peers to stop tracking a client id."""
         self._clients.pop(client_id, None)
-        self._tell(client_id, 0, *self._known)
+        self._send(client_id, 0, *self._known)
 
-    def _tell(self, client_id: bytes, mark: int, *neighbours: Neighbour) -> None:
-        """``mark``: 0 if nobody needs to remember this client."""
-        for neighbour in neighbours:
-            if neighbour.process == os.getpid() and self._listener is not None:
-                # It cannot see the end of its own process.
+    def _send(self, client_id: bytes, mark: int, *peers: PeerProcess) -> None:
+        """Send a client id and this process's mark to the given peers. A mark of 0 unregisters the client."""
+        for peer in peers:
+            if peer.process == os.getpid() and self._listener is not None:
+                # This peer is in the same process, so it could never report this process's death.
                 continue
             try:
-                neighbour.connection.send(_MESSAGE.pack(client_id, mark))
+                peer.connection.send(_MESSAGE.pack(client_id, mark))
             except OSError as error:
-                logger.debug("witness.not_told process=%d reason=%s", neighbour.process, error)
+                logger.debug("witness.not_told process=%d reason=%s", peer.process, error)
 
-    # Meeting.
+    # Connection setup.
 
-    def _meet(self) -> None:
+    def _connect(self) -> None:
         if self._closed or self._listener is not None or any(each.connection.fileno() >= 0 for each in self._known):
             return
-        one = None
+        sock = None
         try:
             address = "\0" + socket_name(self._place)
-            one = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-            release_after_fork(one)
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            release_after_fork(sock)
             try:
-                one.connect(address)
+                sock.connect(address)
             except ConnectionRefusedError:
-                one.bind(address)
-                one.listen(_BACKLOG)
-                self._listener = one
-                self._loop.add_reader(one.fileno(), self._accept)
+                sock.bind(address)
+                sock.listen(_BACKLOG)
+                self._listener = sock
+                self._loop.add_reader(sock.fileno(), self._accept)
             else:
-                self._know(one)
+                self._add_peer(sock)
         except OSError as error:
-            # Another process was faster, or has too much to do. Or the system does not allow it.
+            # Another process bound the socket first, the listener's backlog is full, or the system forbids the socket.
             logger.debug("witness.alone reason=%s", error)
-            if one is not None:
-                one.close()
-            self._meet_later()
+            if sock is not None:
+                sock.close()
+            self._reconnect_later()
 
-    def _meet_later(self) -> None:
-        self._env.call_later(self._pause_s, self._meet)
+    def _reconnect_later(self) -> None:
+        self._env.call_later(self._pause_s, self._connect)
         self._pause_s = min(2 * self._pause_s, _RETRY_MAX_S)
 
     def _accept(self) -> None:
         assert self._listener is not None
         try:
-            one, _ = self._listener.accept()
+            sock, _ = self._listener.accept()
         except BlockingIOError:
             return
         except OSError as error:
             logger.warning("witness.stopped reason=%s", error)
             self._stop_listening()
-            self._meet_later()
+            self._reconnect_later()
             return
-        one.setblocking(False)
-        release_after_fork(one)
+        sock.setblocking(False)
+        release_after_fork(sock)
         try:
-            self._know(one)
+            self._add_peer(sock)
         except OSError as error:
             logger.debug("witness.stranger reason=%s", error)
-            one.close()
+            sock.close()
 
     def _stop_listening(self) -> None:
         if self._listener is not None:
@@ -339,100 +350,102 @@ class Neighbours:
             self._listener.close()
             self._listener = None
 
-    def _know(self, connection: socket.socket) -> None:
-        """Raises OSError if the other side belongs to another user or has ended, or if this process knows too many."""
-        if len(self._known) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_NEIGHBOUR:
-            raise ConnectionRefusedError(f"this process watches {len(self._known)} others already")
-        neighbour = Neighbour(connection)
-        life = open_process(neighbour.process)
-        self._known[neighbour] = life
-        self._loop.add_reader(life, self._ended, neighbour)
-        self._loop.add_reader(connection.fileno(), self._read, neighbour)
+    def _add_peer(self, connection: socket.socket) -> None:
+        """Start watching a peer. Raises OSError if it belongs to another user, has exited, or exceeds the limit."""
+        if len(self._known) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_PEER:
+            raise ConnectionRefusedError(f"this process is already watching the maximum of {len(self._known)} peers")
+        peer = PeerProcess(connection)
+        pidfd = open_process(peer.process)
+        self._known[peer] = pidfd
+        self._loop.add_reader(pidfd, self._ended, peer)
+        self._loop.add_reader(connection.fileno(), self._read, peer)
         for client_id in self._clients:
-            self._tell(client_id, own_mark(), neighbour)
+            self._send(client_id, own_mark(), peer)
 
-    def _read(self, neighbour: Neighbour) -> None:
-        """Read all that has come."""
-        while neighbour.connection.fileno() >= 0:
+    def _read(self, peer: PeerProcess) -> None:
+        """Process all pending messages from a peer."""
+        while peer.connection.fileno() >= 0:
             try:
-                data = neighbour.connection.recv(_MESSAGE.size + 1)
+                data = peer.connection.recv(_MESSAGE.size + 1)
             except BlockingIOError:
                 return
             except OSError:
                 data = b""
             if len(data) != _MESSAGE.size:
-                self._hung_up(neighbour)
+                self._on_disconnect(peer)
                 return
-            neighbour.welcomed, self._pause_s = True, _RETRY_S
+            peer.accepted, self._pause_s = True, _RETRY_S
             client_id, mark = _MESSAGE.unpack(data)
             if not mark:
-                neighbour.clients.pop(client_id, None)
-                if neighbour.process == os.getpid():
+                peer.clients.pop(client_id, None)
+                if peer.process == os.getpid():
                     self.unregister(client_id)
                 continue
-            neighbour.mark = mark
-            neighbour.clients[client_id] = None
-            if neighbour.process == os.getpid():
-                # Another client of this process. Only other processes can see its end.
+            peer.mark = mark
+            peer.clients[client_id] = None
+            if peer.process == os.getpid():
+                # The peer is another client in this process. Forward its id, because only other processes can report
+                # our death.
                 self.register(client_id)
 
-    def _hung_up(self, neighbour: Neighbour) -> None:
-        """It is dying, or it has closed its client and goes on, or it has refused this process."""
-        self._loop.remove_reader(neighbour.connection.fileno())
-        neighbour.connection.close()
-        self._env.call_later(_DYING_S, self._forget, neighbour)
-        if neighbour.welcomed:
-            self._meet()
+    def _on_disconnect(self, peer: PeerProcess) -> None:
+        """Handle a closed connection: the peer is dying, has closed its client, or has rejected this process."""
+        self._loop.remove_reader(peer.connection.fileno())
+        peer.connection.close()
+        self._env.call_later(_DYING_S, self._forget, peer)
+        if peer.accepted:
+            self._connect()
         elif self._listener is None:
-            self._meet_later()
+            self._reconnect_later()
 
-    def _forget(self, neighbour: Neighbour) -> None:
-        life = self._known.pop(neighbour, None)
-        if life is not None:
-            self._loop.remove_reader(life)
-            os.close(life)
-            if neighbour.process == os.getpid() and not self._closed:
-                # A client of this process was closed. Its process may open a million more.
-                for client_id in neighbour.clients:
+    def _forget(self, peer: PeerProcess) -> None:
+        pidfd = self._known.pop(peer, None)
+        if pidfd is not None:
+            self._loop.remove_reader(pidfd)
+            os.close(pidfd)
+            if peer.process == os.getpid() and not self._closed:
+                # A client in this process was closed. Unregister its ids so that they do not pile up in a long-lived
+                # process.
+                for client_id in peer.clients:
                     self.unregister(client_id)
-        if neighbour.connection.fileno() >= 0:
-            self._loop.remove_reader(neighbour.connection.fileno())
-            neighbour.connection.close()
+        if peer.connection.fileno() >= 0:
+            self._loop.remove_reader(peer.connection.fileno())
+            peer.connection.close()
 
-    # The end of a process.
+    # Handling the exit of a peer.
 
-    def _ended(self, neighbour: Neighbour) -> None:
-        self._read(neighbour)
-        self._forget(neighbour)
-        if neighbour.clients:
-            self._look_for_others(neighbour, _RETRY_S)
+    def _ended(self, peer: PeerProcess) -> None:
+        self._read(peer)
+        self._forget(peer)
+        if peer.clients:
+            self._check_descendants(peer, _RETRY_S)
 
-    def _look_for_others(self, neighbour: Neighbour, pause_s: float) -> None:
-        """Report the end of a process if nothing runs that it may have started. Otherwise look again, for about five minutes."""
+    def _check_descendants(self, peer: PeerProcess, pause_s: float) -> None:
+        """Report a peer's death once none of its possible descendants is running. Polls for about five minutes."""
         if self._closed:
             return
         found: list[int | None] = []
 
-        def looked(error: BaseException | None) -> None:
+        def on_checked(error: BaseException | None) -> None:
             if self._closed:
                 return
             if error is not None:
-                logger.warning("witness.blind process=%d reason=%s", neighbour.process, error)
+                logger.warning("witness.blind process=%d reason=%s", peer.process, error)
             elif found[0] is None:
-                self._died(list(neighbour.clients))
+                self._died(list(peer.clients))
             elif pause_s < _RETRY_MAX_S:
-                if pause_s < _WARN_AT_PAUSE_S <= pause_s * _LOOK_GROWTH:
-                    logger.warning("witness.waiting process=%d running=%d", neighbour.process, found[0])
-                self._env.call_later(pause_s, self._look_for_others, neighbour, pause_s * _LOOK_GROWTH)
+                if pause_s < _WARN_AT_PAUSE_S <= pause_s * _BACKOFF_FACTOR:
+                    logger.warning("witness.waiting process=%d running=%d", peer.process, found[0])
+                self._env.call_later(pause_s, self._check_descendants, peer, pause_s * _BACKOFF_FACTOR)
 
-        self._env.on_work_thread(lambda: found.append(left_running(neighbour.mark, neighbour.origin)), looked)
+        self._env.on_work_thread(lambda: found.append(find_running_descendant(peer.mark, peer.origin)), on_checked)
 
 
 def socket_name(place: str) -> str:
-    """Containers with the host's network share the names of sockets, but cannot see each other's processes."""
+    """Return the socket's name. It includes the PID namespace, because containers can share a network namespace."""
     return f"{place}-{os.geteuid()}-{os.stat('/proc/self/ns/pid').st_ino}"
 
 
-def can_meet() -> bool:
-    """Whether this system lets processes see each other's end, and nobody has switched that off. Raises UsageError for a bad switch."""
+def can_monitor() -> bool:
+    """Return whether process watching is supported and enabled. Raises UsageError if TENURE_WITNESS is invalid."""
     return switch_is_on(SWITCH, default=True) and sys.platform == "linux"

@@ -1,4 +1,4 @@
-"""How a backend ends: in steps, without a release under running work."""
+"""Graceful shutdown of a backend, which never releases a lease while its work is still running."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 CLOSE_POLL_S: Final = 0.01
 FLUSH_S: Final = 1.0
 EXIT_S: Final = 1.5
-IDLE_LOOK_S: Final = 1.0
+IDLE_POLL_S: Final = 1.0
 
 
 class Drain(Protocol):
@@ -26,20 +26,21 @@ class Drain(Protocol):
     timeout_s: float
 
     def finished(self) -> bool:
-        """Whether the backend may stop. Polled on the I/O thread, once the backend's own work has ended."""
+        """Return whether the backend may stop. Polled on the I/O thread once the backend's own work has finished."""
 
 
 class Shutdown(ExitHook):
-    """Ends one client.
+    """Shuts down one backend.
 
-    It knows the backend's parts and not the backend itself: an application that forgets its backend lets it be collected.
+    It references the backend's components rather than the backend itself, so that an unused backend can be
+    garbage-collected.
 
     Args:
-        io: the thread that belongs to this backend and ends with it, if there is one.
-        at_close: called on the I/O thread once nothing is sent any more.
+        io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
+        at_close: called on the I/O thread after the last request has been sent.
 
     Attributes:
-        drain: what to wait for last. Closing with a limit of 0 skips it.
+        drain: an optional final wait before stopping. Closing with a limit of 0 skips it.
     """
 
     def __init__(
@@ -55,59 +56,60 @@ class Shutdown(ExitHook):
         self._on_stopped: list[Callable[[], object]] = []
         at_exit(self)
 
-    # From any thread.
+    # These methods may be called from any thread.
 
     def alive(self) -> bool:
-        """Whether the backend can still answer."""
+        """Return whether the backend can still complete calls."""
         return not self._loop.stopped and (self._io is None or self._io.alive)
 
     def longest_s(self, limit_s: float) -> float:
-        """How long closing with this limit can take."""
+        """Return the maximum number of seconds that closing with this limit can take."""
         drain = self.drain
         return limit_s + FLUSH_S + (drain.timeout_s if drain is not None and limit_s else 0.0)
 
-    def begin(self, limit_s: float, done: Callable[[], object], *, tell: bool = True) -> bool:
-        """Start to close. ``done`` runs on the I/O thread when the backend has stopped. Returns False if it has stopped already.
+    def begin(self, limit_s: float, done: Callable[[], object], *, notify_holders: bool = True) -> bool:
+        """Start closing, and call ``done`` on the I/O thread afterwards. Returns False if already stopped.
 
-        The backend refuses new calls and sets ``lost`` for its holders, unless ``tell`` is False. It waits for them for at most ``limit_s``
-        seconds, sends what is left to send, and stops. Leases that are still held then run out by themselves. If several callers close,
-        the first limit to pass counts for all.
+        The backend rejects new calls and, unless ``notify_holders`` is False, sets the ``lost`` event of its leases. It
+        waits up to ``limit_s`` seconds for their release, flushes pending requests, and stops. Leases that are still
+        held are left to expire. If this is called several times, the earliest deadline applies.
         """
-        return self.alive() and self._loop.post(self._begin, limit_s, done, tell)
+        return self.alive() and self._loop.post(self._begin, limit_s, done, notify_holders)
 
     def begin_and_end(self, limit_s: float) -> None:
-        """Start to close, or go on with it, without waiting. The I/O thread ends itself."""
+        """Close the backend in the background, and stop the I/O thread afterwards."""
         if not self.begin(limit_s, self.end):
             self.end()
 
     def end(self) -> None:
-        """End the I/O thread, after the backend has stopped."""
+        """Stop the I/O thread. Call this after the backend has stopped."""
         forget_exit(self)
         if self._io is not None:
-            # Other callers may still wait for the end or for a reply. They must hear of it before the loop ends.
+            # Other threads may still be waiting for the shutdown or for a response, so notify them before the loop
+            # stops.
             self._loop.post(self._stop)
             self._io.stop()
 
-    def leave(self) -> None:
-        """The interpreter ends. Releases that have begun are still sent; held leases are left alone."""
+    def on_exit(self) -> None:
+        """Flush pending releases at interpreter exit. Leases that are still held are not released."""
         waiter = ThreadWaiter()
-        if self.begin(0.0, lambda: waiter.finish(None), tell=False):
-            waiter.patience(EXIT_S)
+        if self.begin(0.0, lambda: waiter.finish(None), notify_holders=False):
+            waiter.wait_for(EXIT_S)
 
     def end_when_idle(self) -> None:
-        """Nobody has the backend any more. End it once it holds nothing and nothing is under way."""
+        """Shut down a garbage-collected backend as soon as it has no leases and no calls in flight."""
         if not self._loop.forked:
-            self._loop.post(self._look_whether_idle)
+            self._loop.post(self._close_if_idle)
 
-    # On the I/O thread.
+    # These methods run on the I/O thread.
 
-    def _look_whether_idle(self) -> None:
+    def _close_if_idle(self) -> None:
         if self._held.leases or self._loop.live:
-            self._loop.call_later(IDLE_LOOK_S, self._look_whether_idle)
+            self._loop.call_later(IDLE_POLL_S, self._close_if_idle)
         elif not self._loop.closing:
             self.begin_and_end(0.0)
 
-    def _begin(self, limit_s: float, done: Callable[[], object], tell: bool) -> None:
+    def _begin(self, limit_s: float, done: Callable[[], object], notify_holders: bool) -> None:
         loop = self._loop
         if loop.stopped:
             done()
@@ -123,21 +125,22 @@ class Shutdown(ExitHook):
             call.close()
         for listener in loop.listeners:
             listener.closing()
-        if tell:
+        if notify_holders:
             self._held.announce_close()
         self._step(0.0)
 
     def _step(self, flush_until: float) -> None:
-        """Wait for the holders, then until ``flush_until`` for the requests that are under way, then drain."""
+        """Wait for leases to be released, then for in-flight requests (until ``flush_until``), and then drain."""
         loop, held = self._loop, self._held
         self._timer = None
         now = loop.clock()
         held.remove_ended()
-        # Read first: once a caller's thread is done, its grant is among the held leases or the live requests.
+        # Read this flag first. Once it is False, any lease that an application thread obtained shows up in the checks
+        # below.
         callers_busy = loop.callers_busy
         if not flush_until and (not (callers_busy or held.leases) or now >= self._close_by):
             if held.leases:
-                logger.warning("client.closed_with_leases count=%d: they run out by themselves", len(held.leases))
+                logger.warning("client.closed_with_leases count=%d: they are left to expire", len(held.leases))
                 held.remove_all()
             flush_until = now + FLUSH_S
         if flush_until and (not (callers_busy or loop.live) or now >= flush_until):

@@ -1,4 +1,7 @@
-"""Steps that a blocking form and its asyncio form share. Write them once as a coroutine, and pass each verb's result to ``settled``."""
+"""Helpers for sharing logic between a blocking class and its asyncio version.
+
+Write the logic once as a coroutine, and pass the result of each coordinator call through ``settled``.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +12,15 @@ T = TypeVar("T")
 
 
 async def settled(result: Any) -> Any:
-    """Return the value of a verb: a blocking one has it already, an asyncio one is awaited."""
+    """Await ``result`` if it is a coroutine, and otherwise return it unchanged."""
     return await result if isinstance(result, Coroutine) else result
 
 
 def without_loop(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that blocks and never suspends, in this thread."""
+    """Run a coroutine that never suspends to completion in this thread, without an event loop."""
     try:
         steps.send(None)
     except StopIteration as ended:
         value: T = ended.value
         return value
-    raise AssertionError("a blocking form was suspended")
+    raise AssertionError("a coroutine that runs without an event loop must not suspend")

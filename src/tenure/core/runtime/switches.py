@@ -1,4 +1,4 @@
-"""Switches in the environment. Commands and the library read them in this one way."""
+"""Parses boolean environment variables, for both the command line and the library."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ _OFF: Final = ("0", "false", "no", "off")
 
 
 def switch_is_on(variable: str, *, default: bool = False, environ: Mapping[str, str] = os.environ) -> bool:
-    """Read a switch. An empty variable counts as not set. Raises UsageError for a value that is neither on nor off."""
+    """Read a boolean environment variable. An empty value counts as unset, and an invalid one raises UsageError."""
     text = environ.get(variable, "").strip()
     if not text:
         return default
     if text.lower() not in _ON + _OFF:
-        raise UsageError(f"{variable} {text!r}: it must be 1 or 0", f"on is {', '.join(_ON)}; off is {', '.join(_OFF)}")
+        raise UsageError(
+            f"{variable} must be a boolean, got {text!r}",
+            f"use one of {', '.join(_ON)} to enable it, or one of {', '.join(_OFF)} to disable it",
+        )
     return text.lower() in _ON

@@ -1,8 +1,7 @@
-"""A pool of daemon threads, which start when needed and end when idle.
+"""A pool of daemon threads that start on demand and exit when idle.
 
-The interpreter waits for the threads of ``concurrent.futures`` before it exits, so an action that never returns would keep a
-program
-alive. It does not wait for these.
+The interpreter joins the threads of ``concurrent.futures`` at exit, so a function that never returns would keep the
+program alive. Daemon threads avoid that.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Any, Final
 log = logging.getLogger(__name__)
 
 WORKERS_MAX: Final = 256
-# The most that Python gives a default executor.
+# The same upper limit as Python's default executor.
 EXECUTOR_THREADS: Final = 32
 IDLE_S: Final = 5.0
 
@@ -26,11 +25,11 @@ Job = Callable[[], object]
 
 
 class ThreadPool:
-    """A pool of daemon threads. If ``limit`` threads are busy, further jobs wait.
+    """A pool of daemon threads. When ``limit`` threads are busy, further jobs are queued.
 
     Args:
         name: the name of the threads.
-        limit: the largest number of threads.
+        limit: the maximum number of threads.
     """
 
     def __init__(self, name: str, limit: int = WORKERS_MAX) -> None:
@@ -43,10 +42,10 @@ class ThreadPool:
         self._closed = False
 
     def submit(self, job: Job, *, first: bool = False) -> None:
-        """Run ``job`` on a thread soon. With ``first``, it goes before the jobs that wait.
+        """Run ``job`` on a pool thread. With ``first``, it goes to the front of the queue.
 
         Raises:
-            RuntimeError: the pool is closed, or the system has no thread left. The job will not run.
+            RuntimeError: the pool is closed, or no thread could be started. The job will not run.
         """
         with self._change:
             if self._closed:
@@ -74,7 +73,7 @@ class ThreadPool:
                 job()
             except BaseException:
                 log.exception("worker.job_raised pool=%s", self._name)
-            # Keep nothing of this job alive while waiting for the next one.
+            # Drop the reference, so that the job's objects are not kept alive while the thread is idle.
             del job
 
     def _next(self) -> Job | None:
@@ -93,14 +92,16 @@ class ThreadPool:
             self._change.notify_all()
             return None
 
-    def close(self, patience_s: float) -> bool:
-        """Refuse new jobs, and let threads end after the present ones. Returns whether all have ended within ``patience_s``
-        seconds."""
+    def close(self, timeout_s: float) -> bool:
+        """Reject new jobs, and let the threads exit once the queue is empty.
+
+        Returns whether all threads exited within ``timeout_s`` seconds.
+        """
         with self._change:
             self._closed = True
             self._change.notify_all()
             threads = self._threads - {threading.current_thread()}
-            ended = self._change.wait_for(lambda: not self._threads & threads, patience_s)
+            ended = self._change.wait_for(lambda: not self._threads & threads, timeout_s)
         if ended:
             for thread in threads:
                 thread.join()
@@ -108,9 +109,9 @@ class ThreadPool:
 
 
 class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
-    """A default executor for an event loop, in which a few calls that hang delay neither the others nor the exit.
+    """A default executor for an event loop, in which a few stuck calls block neither other calls nor process exit.
 
-    asyncio accepts only a subclass of ``ThreadPoolExecutor``.
+    It subclasses ``ThreadPoolExecutor`` only because asyncio requires that.
     """
 
     def __init__(self, name: str) -> None:
@@ -135,18 +136,18 @@ class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
 
 
 async def run_in_pool(workers: ThreadPool, job: Job) -> bool:
-    """Run ``job`` on a thread and wait until it has ended. ``job`` must not raise.
+    """Run ``job`` on a pool thread and wait for it to finish. ``job`` must not raise.
 
     Returns:
-        True if this task was cancelled while the job ran. The caller must pass that on.
+        True if this task was cancelled while the job was running. The caller must then propagate the cancellation.
 
     Raises:
-        CancelledError: cancelled before the job began. It will not begin.
-        RuntimeError: as ``ThreadPool.submit``.
+        CancelledError: the task was cancelled before the job started, so the job will not run.
+        RuntimeError: see ``ThreadPool.submit``.
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
-    # Taken by the thread that begins the job, or by the task that cancels it: whichever is first.
+    # Acquired by either the thread that starts the job or the task that cancels it, whichever comes first.
     claim = threading.Lock()
 
     def run() -> None:

@@ -1,6 +1,7 @@
-"""How a result travels from the I/O thread to its caller: a blocked thread, or a task on some event loop.
+"""Delivers results from the I/O thread to a blocked thread or to an asyncio task.
 
-A raw lock costs less than half as much as a ``concurrent.futures.Future``. All results for one loop share one wake-up per burst.
+Threads wait on a raw lock, which costs less than half as much as a ``concurrent.futures.Future``. Results for the same
+event loop are batched, so that a burst of them shares a wake-up.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ ALIVE_CHECK_S: Final = 1.0
 
 
 class Waiter(Protocol):
-    """The caller that waits for one result. ``finish`` is called once, on the I/O thread."""
+    """A thread or task that waits for one result. ``finish`` is called once, on the I/O thread."""
 
     @property
     def reads(self) -> bool:
-        """Whether the caller has nothing else to do until then, so that its thread may read the reply itself."""
+        """Whether the waiting thread is blocked on this result alone, so it may read the response itself."""
 
     def finish(self, value: Any, error: BaseException | None = None) -> bool:
-        """Hand the result over. Returns False if nobody waits any more."""
+        """Deliver the result. Returns False if the thread or task is no longer waiting."""
 
 
 _blocked_loop_reported = False
 
 
 def report_blocked_loop() -> None:
-    """Log a warning, once per process, if this thread runs an event loop: the caller is about to block it."""
+    """Warn, once per process, if a blocking call is about to block a running event loop."""
     global _blocked_loop_reported  # noqa: PLW0603
     if _blocked_loop_reported or asyncio._get_running_loop() is None:
         return
@@ -46,54 +47,54 @@ def report_blocked_loop() -> None:
     frame = inner = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tenure."):
         inner, frame = frame, frame.f_back
-    verb = inner.f_code.co_name
+    method = inner.f_code.co_name
     owner = inner.f_locals.get("self")
     if owner is not None:
-        verb = f"{type(owner).__name__.removeprefix('Thread').removeprefix('Future')}.{verb}"
-    instead = "use async with there" if verb.endswith("__") else f"await tenure.aio.{verb}(…) there"
+        method = f"{type(owner).__name__.removeprefix('Thread').removeprefix('Future')}.{method}"
+    instead = "use async with instead" if method.endswith("__") else f"await tenure.aio.{method}(…) instead"
     logger.warning(
-        "loop.blocked by=%s at=%s:%d hint=no other task runs until this returns; %s (logged once)",
-        verb, frame.f_code.co_filename, frame.f_lineno, instead,
+        "loop.blocked by=%s at=%s:%d hint=this call blocks the event loop; %s (logged once)",
+        method, frame.f_code.co_filename, frame.f_lineno, instead,
     )  # fmt: skip
 
 
 class Awaited:
-    """Something whose result a caller waits for."""
+    """Base class of operations that deliver their result to a ``Waiter``."""
 
     waiter: Waiter | None = None
 
     @property
     def blocks(self) -> bool:
-        """Whether the caller's thread waits for just this result."""
+        """Whether a thread is blocked waiting for this result alone."""
         waiter = self.waiter
         return waiter is not None and waiter.reads
 
     def finish(self, value: Any, error: BaseException | None = None) -> bool:
-        """Hand the result over. Returns False if nobody waits any more."""
+        """Deliver the result. Returns False if no thread or task is waiting for it any longer."""
         waiter, self.waiter = self.waiter, None
         return waiter is not None and waiter.finish(value, error)
 
 
-def _at_once(work: Callable[[], object]) -> None:
+def _immediately(work: Callable[[], object]) -> None:
     work()
 
 
 class ThreadWaiter:
-    """A blocked thread.
+    """Blocks a thread until a result arrives.
 
     Attributes:
-        done: the result is there.
+        done: whether the result has arrived.
 
     Args:
-        soon: ``Dispatcher.wake_soon``, if the thread waits for just this one request. Only then it ``reads``.
+        soon: pass ``CallLoop.wake_soon`` if the thread waits for this request alone. Doing so also sets ``reads``.
     """
 
     __slots__ = ("_error", "_lock", "_soon", "_value", "done", "reads")
 
-    def __init__(self, soon: Callable[[Callable[[], object]], object] = _at_once) -> None:
+    def __init__(self, soon: Callable[[Callable[[], object]], object] = _immediately) -> None:
         report_blocked_loop()
         self._soon = soon
-        self.reads = soon is not _at_once
+        self.reads = soon is not _immediately
         self._lock: LockType | None = None
         self._value: Any = None
         self._error: BaseException | None = None
@@ -108,38 +109,41 @@ class ThreadWaiter:
         return True
 
     def wait(self, alive: Callable[[], bool]) -> Any:
-        """Block until the result is there. Now and then, check with ``alive`` that somebody can still bring it.
+        """Block until the result arrives, periodically calling ``alive`` to check that the I/O thread still runs.
 
         Raises:
-            BaseException: the error that came instead of a value, or what a signal handler raises, such as KeyboardInterrupt.
-            Indeterminate: not alive.
+            BaseException: the call's error, or an exception from a signal handler, such as KeyboardInterrupt.
+            Indeterminate: the I/O thread has stopped.
         """
-        # Signals interrupt the lock without a timeout. The timeout is only for a dead I/O thread.
-        while not self.patience(ALIVE_CHECK_S):
+        # The timeout is only needed to detect a dead I/O thread, since signals interrupt the wait anyway.
+        while not self.wait_for(ALIVE_CHECK_S):
             if not alive() and not self.done:
                 raise Indeterminate(
-                    "the client's I/O thread has ended", "close the coordinator, and report this", retryable=False
+                    "the client's I/O thread has stopped unexpectedly",
+                    "close the coordinator, and report this as a bug",
+                    retryable=False,
                 )
         return self.take()
 
     def take(self) -> Any:
-        """The result, once it is ``done``. Raises the error that came instead."""
+        """Return the result, or raise the call's error. Only valid once ``done`` is True."""
         if self._error is not None:
             raise self._error
         return self._value
 
-    def patience(self, limit_s: float) -> bool:
-        """Block for at most ``limit_s`` seconds. Returns whether the result is there. You may call this again."""
+    def wait_for(self, limit_s: float) -> bool:
+        """Block for at most ``limit_s`` seconds, and return whether the result has arrived."""
         if self._lock is None:
             lock = allocate_lock()
             lock.acquire()
-            # Before the look at ``done``, so that ``finish`` either comes before that look or finds the lock.
+            # Publish the lock before checking ``done``, so that a concurrent ``finish`` is either seen by the check or
+            # releases the lock.
             self._lock = lock
         return self.done or self._lock.acquire(timeout=limit_s)
 
 
 class _Bridge:
-    """Results on their way to one event loop."""
+    """A queue of results that are waiting to be delivered to one event loop."""
 
     def __init__(self) -> None:
         self._items: deque[tuple[TaskWaiter, Any, BaseException | None]] = deque()
@@ -155,21 +159,23 @@ class _Bridge:
         except RuntimeError:
             self.closed()
             return False
-        # Twice: Ctrl-C or SIGTERM may end one call before its first line. If the loop is closed by now, it may have taken the result.
+        # Schedule the callback twice, because Ctrl-C or SIGTERM can abort one before its first line. An error is
+        # ignored here, since the loop may have delivered the result before it closed.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(self._arrive)
         return True
 
     def closed(self) -> None:
-        """The loop is closed: tell the waiters of all results that it did not take. From any thread, also from several at once."""
-        # The wake-up was lost with the loop, so the next item must try again and find the loop closed.
+        """Notify the waiters of all undelivered results that their loop has closed. Thread-safe."""
+        # The pending wake-up will never run, so make the next ``send`` try again and discover that the loop is closed.
         self._woken = False
         with contextlib.suppress(IndexError):
             while True:
                 self._items.popleft()[0].gone()
 
     def _arrive(self) -> None:
-        # Cleared first: an item that comes during the loop below is either taken there or wakes the event loop again.
+        # Clear the flag first, so that an item added during the loop below is either handled there or triggers a new
+        # wake-up.
         self._woken = False
         items = self._items
         while items:
@@ -178,7 +184,7 @@ class _Bridge:
                 del items[0]
                 waiter.settle(value, error)
             except BaseException:
-                # A signal's handler has raised.
+                # A signal handler raised an exception. Deliver the result before propagating it.
                 waiter.settle(value, error)
                 raise
 
@@ -190,9 +196,9 @@ def _bridge_to(loop: asyncio.AbstractEventLoop) -> _Bridge:
     return _bridges.get(loop) or _bridges.setdefault(loop, _Bridge())
 
 
-def look_for_closed_loops() -> None:
-    """Find loops that were closed while results waited for them, and give those results back. Such a loop reports nothing by itself."""
-    # A copy, because the garbage collector may change the dictionary meanwhile.
+def reap_closed_loops() -> None:
+    """Clean up results that are queued for closed event loops. This must be polled, as loops do not report closing."""
+    # Iterate over a copy, because the garbage collector may modify the dictionary.
     for ref in _bridges.keyrefs():
         loop = ref()
         if loop is not None and loop.is_closed():
@@ -200,9 +206,9 @@ def look_for_closed_loops() -> None:
 
 
 class TaskWaiter:
-    """A task that awaits ``future``. Must be made on the task's event loop.
+    """Delivers a result to a task through ``future``. Must be created on the task's event loop.
 
-    ``gone`` is called, on any I/O thread, if the loop is closed before the result arrives there.
+    ``gone`` is called, on any I/O thread, if the loop is closed before the result can be delivered.
     """
 
     __slots__ = ("_bridge", "_loop", "_thread", "future", "gone")
@@ -221,7 +227,7 @@ class TaskWaiter:
         return self._bridge.send(self._loop, (self, value, error))
 
     def settle(self, value: Any, error: BaseException | None) -> bool:
-        """On the loop. A cancelled future stays as it is: its caller gave the result up."""
+        """Resolve the future, on its own loop. Returns False if it was already cancelled or resolved."""
         if self.future.done():
             return False
         if error is not None:
@@ -232,4 +238,4 @@ class TaskWaiter:
 
 
 def _nothing() -> None:
-    """The default ``gone``: nobody needs to know."""
+    """The default ``gone`` callback, which does nothing."""

@@ -1,1 +1,1 @@
-"""The decorator ``leader_only``."""
+"""The ``leader_only`` decorator."""

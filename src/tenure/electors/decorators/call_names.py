@@ -1,6 +1,6 @@
-"""The name that a decorated call leads: a text, a text with arguments of the call in it, or the result of a function.
+"""Builds the lease name for a call to a decorated function, from a fixed string, a format string or a function.
 
-Nothing in a format string is evaluated. A field is the name of a parameter, and its value must be a text or an integer.
+Format strings cannot contain expressions. Each field must name a parameter whose value is a string or an integer.
 """
 
 from __future__ import annotations
@@ -19,21 +19,20 @@ _PLAIN: Final = (
     inspect.Parameter.POSITIONAL_OR_KEYWORD,
     inspect.Parameter.KEYWORD_ONLY,
 )
-_FIELD_RULE: Final = (
-    "write the name of a parameter alone, such as report-{region}, or give a function that returns the name"
-)
+_FIELD_RULE: Final = "use a plain parameter name, as in report-{region}, or pass a function that returns the lease name"
 
 
 class CallName:
-    """Makes the name for each call of one function.
+    """Builds the lease name for each call of one decorated function.
 
     Args:
-        naming: a text with or without fields, or a function of the call's arguments.
+        naming: a string, optionally with format fields, or a function that takes the call's arguments.
         function: the decorated function.
-        check: raises for a bad name.
+        check: raises an exception if a name is invalid.
 
     Raises:
-        UsageError: a field that is no parameter, a text that cannot become a name, or a function without a signature.
+        UsageError: a field is not a parameter, the string can never produce a valid name, or the function's signature
+            cannot be inspected.
     """
 
     def __init__(self, naming: NameSource, function: Callable[..., object], check: Callable[[str], object]) -> None:
@@ -41,12 +40,14 @@ class CallName:
         try:
             self._shown = inspect.signature(function)
         except (TypeError, ValueError):
-            raise UsageError(f"{shown} has no signature", "decorate a function of your own that calls it") from None
-        # An inner decorator may add arguments that the function's own signature shows.
+            raise UsageError(
+                f"the signature of {shown} cannot be inspected", "wrap it in your own function and decorate that"
+            ) from None
+        # An inner decorator may supply some arguments itself, so calls are checked against the wrapper's signature.
         self._taken = _own_signature(function, self._shown)
-        self._ask: Callable[..., str] | None = None
+        self._name_function: Callable[..., str] | None = None
         self._pieces: list[tuple[str, str | None]] = []
-        # The name of every call, if it has no fields.
+        # The fixed name, if the string has no fields.
         self._plain: str | None = None
         if isinstance(naming, str):
             self._pieces = _pieces(naming)
@@ -55,42 +56,45 @@ class CallName:
                     self._check_field(naming, field, shown)
             if all(field is None for _, field in self._pieces):
                 self._plain = "".join(text for text, _ in self._pieces)
-            # Refuse here what no argument could make a name. Each call checks its own name.
+            # Fail early if no arguments could produce a valid name. The actual name is checked again on each call.
             check("".join(text if field is None else text + "0" for text, field in self._pieces))
         elif callable(naming):
             if inspect.iscoroutinefunction(naming):
-                raise UsageError("the name is a coroutine function", "give a plain function that returns the name")
-            self._ask = naming
+                raise UsageError(
+                    "name must not be a coroutine function", "pass a plain function that returns the lease name"
+                )
+            self._name_function = naming
         else:
             raise UsageError(
-                f"the name is {type(naming).__name__}",
-                "give a text, or a function of the call's arguments that returns one",
+                f"name must be a string or a function, got {type(naming).__name__}",
+                "pass the lease name, or a function that builds it from the call's arguments",
             )
 
     def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        """Return the name for one call.
+        """Return the lease name for one call.
 
         Raises:
-            TypeError: the function does not take these arguments, or a field's parameter is missing.
-            UsageError: a field's argument is neither a text nor an integer.
-            BaseException: an exception of your own function.
+            TypeError: the arguments do not match the function's signature.
+            UsageError: an argument that is used in the name is neither a string nor an integer.
+            BaseException: any exception from a user-supplied naming function.
         """
         self._taken.bind(*args, **kwargs)
-        if self._ask is not None:
-            return self._ask(*args, **kwargs)
+        if self._name_function is not None:
+            return self._name_function(*args, **kwargs)
         if self._plain is not None:
             return self._plain
         bound = self._shown.bind(*args, **kwargs)
         bound.apply_defaults()
         return "".join(
-            text if field is None else text + _said(field, bound.arguments[field]) for text, field in self._pieces
+            text if field is None else text + _format_field(field, bound.arguments[field])
+            for text, field in self._pieces
         )
 
     def _check_field(self, naming: str, field: str, shown: str) -> None:
         parameter = self._shown.parameters.get(field)
         if parameter is None or parameter.kind not in _PLAIN:
             raise UsageError(
-                f"the name {naming!r} has the field {{{field}}}, which is no single parameter of {shown}", _FIELD_RULE
+                f"the field {{{field}}} in the name {naming!r} is not a named parameter of {shown}", _FIELD_RULE
             )
 
 
@@ -98,29 +102,29 @@ def _own_signature(function: Callable[..., object], shown: inspect.Signature) ->
     try:
         return inspect.signature(function, follow_wrapped=False)
     except ValueError:
-        # A function written in C, such as one of ``functools.lru_cache``.
+        # Wrappers written in C, such as those of ``functools.lru_cache``, have no signature of their own.
         return shown
 
 
 def _pieces(naming: str) -> list[tuple[str, str | None]]:
-    """Split a format string into texts, each with the field that follows it."""
+    """Split a format string into pairs of literal text and the field that follows it."""
     try:
         parsed = list(string.Formatter().parse(naming))
     except ValueError as error:
         raise UsageError(f"the name {naming!r} is not a valid format string: {error}", _FIELD_RULE) from None
     for _, field, spec, conversion in parsed:
         if field is not None and (spec or conversion or not field.isidentifier()):
-            raise UsageError(f"the name {naming!r} has a field that is not just a parameter's name", _FIELD_RULE)
+            raise UsageError(f"the name {naming!r} has a field that is not a plain parameter name", _FIELD_RULE)
     return [(text, field) for text, field, _, _ in parsed]
 
 
-def _said(field: str, value: object) -> str:
-    # By the methods of the base types: Python versions differ in how they format members of enumerations.
+def _format_field(field: str, value: object) -> str:
+    # Call the base types' methods directly, because Python versions format enum members differently.
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return int.__repr__(value)
     raise UsageError(
-        f"the argument {field} is {type(value).__name__}, but only texts and integers can be part of a name",
-        "give a function that returns the name",
+        f"the argument {field} must be a string or an integer to be used in a lease name, got {type(value).__name__}",
+        "pass a function that returns the lease name instead of a format string",
     )

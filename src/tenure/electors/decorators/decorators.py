@@ -1,8 +1,9 @@
-"""Decorators: write an elector above a function, and it runs only where its name is granted.
+"""The ``leader_only`` decorator, which runs a function only in the process that acquires the lease.
 
-``failure_mode`` decides what happens in an outage, and nothing else. If others hold the name, the call is always skipped. A bad
-name, a refused secret and the function's own errors are always raised. A run without a lease is marked: ``current_lease`` returns
-None, ``assert_leader`` raises, ``runs_unled`` is true, and the result is ``Unled``.
+``failure_mode`` only controls what happens during an outage. If another process holds the lease, the call is always
+skipped, and invalid names, authentication errors and the function's own exceptions are always raised. When a function
+runs without a lease, ``current_lease`` returns None, ``assert_leader`` raises, ``runs_unled`` returns True, and the
+result object is ``Unled``.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Decorator(Protocol):
 
 
 class ResultDecorator(Protocol):
-    """Decorates a plain function whose callers get a result object."""
+    """Decorates a plain function so that it returns a result object."""
 
     def __call__(self, function: Callable[P, T], /) -> Callable[P, RunResult[T] | Unled[T]]: ...
 
@@ -43,7 +44,7 @@ class AsyncDecorator(Protocol):
 
 
 class AsyncResultDecorator(Protocol):
-    """Decorates a coroutine function whose callers get a result object."""
+    """Decorates a coroutine function so that it returns a result object."""
 
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, T]], /
@@ -85,23 +86,24 @@ def leader_only(
     failure_mode: FailureMode = "raise",
     result: bool = False,
 ) -> Any:
-    """Run the decorated function only where its name is granted. Elsewhere a call returns None.
+    """Run the decorated function only if the lease on ``name`` is acquired. Otherwise the call returns None.
 
-    Generator functions are refused. Iterate inside ``with elector.leading(name):`` instead.
+    Generator functions are not supported. Iterate inside ``with elector.leading(name):`` instead.
 
     Args:
-        elector: a ``LeaderElector`` for functions, or an ``AsyncLeaderElector`` for coroutine functions. Its options hold for every
-            call. Or a function that returns one, called at each call.
-        name: a name; a name with parameters of the function in braces, such as ``"report-{region}"``; or a function that takes the
-            call's arguments and returns the name. Parameters in braces must be texts or integers.
-        failure_mode: what a call does in an outage. ``"raise"``: raise ``Unavailable`` or ``Indeterminate``. ``"skip"``: behave as
-            if the name was not granted. ``"run_anyway"``: run without a lease, maybe in several processes at once: see
-            ``runs_unled``. If the raft group answers, its answer counts.
-        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``Unled``.
+        elector: a ``LeaderElector`` for plain functions, or an ``AsyncLeaderElector`` for coroutine functions. You can
+            also pass a function that returns the elector, which is called on every call.
+        name: the lease name, a format string such as ``"report-{region}"`` that refers to string or integer parameters,
+            or a function that takes the call's arguments and returns the name.
+        failure_mode: what to do when the backend is unreachable. ``"raise"`` raises ``Unavailable`` or
+            ``Indeterminate``. ``"skip"`` skips the call. ``"run_anyway"`` runs it without a lease, possibly in several
+            processes concurrently (see ``runs_unled``), but still raises if the backend responded with an error.
+        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``Unled`` instead of the value.
 
     Raises:
-        UsageError: when decorated: an elector that does not fit the function, a bad name, or a bad ``failure_mode``. When called: a
-            bad name, or a function that returned work that has not run yet.
+        UsageError: at decoration time, if the elector does not suit the function, or ``name`` or ``failure_mode`` is
+            invalid. At call time, if the resulting name is invalid or the function returns pending work such as a
+            coroutine.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -115,6 +117,7 @@ def leader_only(
         isinstance(elector, type) or not callable(elector)
     ):
         raise UsageError(
-            f"the elector of a decorator is {type(elector).__name__}", "give a LeaderElector or an AsyncLeaderElector"
+            f"leader_only needs an elector, got {type(elector).__name__}",
+            "pass a LeaderElector or an AsyncLeaderElector instance",
         )
     return decorator(elector, name, failure_mode, result)

@@ -1,4 +1,4 @@
-"""The wrappers around decorated functions, one for each kind of function."""
+"""The wrappers that ``leader_only`` puts around plain functions and coroutine functions."""
 
 from __future__ import annotations
 
@@ -27,12 +27,13 @@ FailureMode = Literal["raise", "skip", "run_anyway"]
 
 
 class _DecoratedFunction:
-    """The elector of one decorated function, the name of each call, and what an outage means."""
+    """The configuration of one decorated function: its elector, its lease name and its failure mode."""
 
     def __init__(self, elector: Any, name: NameSource, mode: FailureMode, result: bool, function: Function) -> None:
         self._elector = elector
         self.result = result
-        # The elector checks each name before it asks anyone, so a bad name is never taken for an outage.
+        # The elector validates each name before contacting the backend, so an invalid name is never mistaken for an
+        # outage.
         self.name = CallName(name, function, arguments.name if callable(elector) else elector._full_name)
         self._mode = mode
 
@@ -41,9 +42,10 @@ class _DecoratedFunction:
         return self._elector() if callable(self._elector) else self._elector
 
     def raises(self, outage: CoordinationError) -> bool:
-        """Return whether the call ends in this error.
+        """Return whether the error should be raised rather than handled as an outage.
 
-        It is no outage if the raft group refuses for now, or if this process has closed its coordinator: others may hold the name.
+        ``"run_anyway"`` does not apply if the backend responded with an error or this process closed its coordinator,
+        because in those cases another process may well hold the lease.
         """
         return self._mode == "raise" or (self._mode == "run_anyway" and (outage.answered or not outage.retryable))
 
@@ -52,14 +54,14 @@ class _DecoratedFunction:
         return run
 
     def without(self, name: str, outage: CoordinationError) -> NoLease | None:
-        """Handle an outage. Returns what takes the place of the lease, or None to skip the run."""
+        """Log an outage, and return a placeholder lease to run with, or None to skip the run."""
         stored = self.elector._full_name(name)
         if self._mode == "skip":
             RunReport(self.elector._listeners, stored).settled("on_skipped", reason="unavailable", error=outage)
-            log.warning("run.skipped name=%s: the cluster is unavailable, and failure_mode is skip: %s", stored, outage)
+            log.warning("run.skipped name=%s: the backend is unavailable, and failure_mode is skip: %s", stored, outage)
             return None
         log.warning(
-            "run.unled name=%s: the cluster is unavailable, and failure_mode lets it run without a lease: %s",
+            "run.unled name=%s: the backend is unavailable, and failure_mode lets it run without a lease: %s",
             stored,
             outage,
         )
@@ -77,7 +79,7 @@ class _DecoratedFunction:
             error = caught
             raise
         finally:
-            report.unled_ended(error)
+            report.ended_without_lease(error)
 
     def skipped(self) -> Any:
         return Skipped("unavailable") if self.result else None
@@ -86,11 +88,11 @@ class _DecoratedFunction:
 def decorator(
     elector: Any, name: NameSource, failure_mode: FailureMode, result: bool
 ) -> Callable[[Function], Function]:
-    """Return the decorator for one function. See ``tenure.electors.decorators.decorators.leader_only``."""
+    """Validate the arguments of ``leader_only``, and return the decorator."""
     if failure_mode not in get_args(FailureMode):
-        raise UsageError(f"failure_mode={failure_mode!r} is not known", 'give "raise", "skip" or "run_anyway"')
+        raise UsageError(f"failure_mode={failure_mode!r} is not valid", 'pass "raise", "skip" or "run_anyway"')
     if not isinstance(result, bool):
-        raise UsageError(f"result is {type(result).__name__}", "give True or False")
+        raise UsageError(f"result must be a boolean, got {type(result).__name__}", "pass True or False")
 
     def decorate(function: Function) -> Function:
         in_tasks = (
@@ -133,7 +135,7 @@ def _plain(guard: _DecoratedFunction, function: Function) -> Function:
         try:
             return guard.run()(name, action)
         except OUTAGE as error:
-            # An outage that the function itself met is its own error.
+            # If the function has started, the error came from its own code, so ``failure_mode`` does not apply.
             if begun or guard.raises(error):
                 raise
             outage = error
@@ -158,7 +160,7 @@ def _unled(guard: _DecoratedFunction, mark: NoLease, outage: CoordinationError, 
         context.remove(mark)
     if (refused := check_returned(action, value)) is not None:
         raise UsageError(
-            f"{_shown(action.func)} returned work that has not run, in a run without a lease", refused.hint
+            f"{_shown(action.func)} ran without a lease and returned pending work instead of a result", refused.hint
         )
     return Unled(value, None, outage) if guard.result else value
 

@@ -1,4 +1,7 @@
-"""How the verbs of a coordinator reach the backend of their process. Each verb is written once, for threads and for tasks."""
+"""Base classes that route a coordinator's methods to the backend of the current process.
+
+They allow each method to be written once and used for both the blocking and the asyncio API.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,13 @@ T = TypeVar("T")
 
 
 class Backends:
-    """The backends behind one coordinator: each process that uses it has its own.
+    """Gives each process that uses a coordinator its own backend.
 
     Args:
-        first: the backend of this process. None: it opens one on first use, so that a server can fork before any thread runs.
-        open_backend: opens one for a process that has none. None: only this process can use the coordinator.
-        node_id: what ``open_backend`` gives its backends.
+        first: the current process's backend, or None to open one on first use, so that a server can fork before any
+            thread has started.
+        open_backend: opens a backend for a process that has none. If None, the coordinator cannot be used after a fork.
+        node_id: the node id that ``open_backend`` uses.
     """
 
     def __init__(self, first: Backend | None, open_backend: Callable[[], Backend] | None, node_id: str | None) -> None:
@@ -32,7 +36,8 @@ class Backends:
         self._node_id = node_id
         self._closed = False
         self.clock = boot_clock if first is None else first.loop.clock
-        # No bound method: a cycle would keep a forgotten coordinator open until the garbage collector runs.
+        # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
+        # garbage collector runs.
         self._each = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
         if first is not None:
             self._each.set(first)
@@ -54,30 +59,30 @@ class Backends:
         return self._closed if backend is None else backend.loop.closing
 
     def check_open(self, about: str) -> None:
-        """Raises UsageError if the coordinator is closed, or cannot work in this process."""
+        """Raise UsageError if the coordinator is closed or cannot be used in this process."""
         if self.closed:
             raise closed_error(about)
         if self._open_backend is None and self._each.peek() is None:
             raise UsageError(
-                f"{about}: this coordinator keeps its leases in the memory of one process, and this is a forked child",
+                f"{about}: a local coordinator keeps its leases in memory, so a forked child cannot use it",
                 "to share leases between processes, use tenure.connect or tenure.cluster.join_or_connect",
             )
 
     def close(self) -> Backend | None:
-        """Open no backend any more. Returns the one of this process, which the caller must close."""
+        """Prevent new backends from being opened, and return this process's backend for the caller to close."""
         with self._each.lock:
             self._closed = True
             return self._each.peek()
 
     def reopen(self) -> None:
-        """After ``close``: let the next call open a new backend."""
+        """Undo ``close``, so that the next call opens a new backend."""
         with self._each.lock:
             self._each.forget()
             self._closed = False
 
     @contextlib.contextmanager
     def redirected_to(self, other: Backends) -> Iterator[None]:
-        """Send all calls to another coordinator's backend during the block, as ``JobDriver`` does. ``close`` does not affect that one."""
+        """Temporarily route all calls to another coordinator's backend, for ``JobDriver``. ``close`` is not routed."""
         own = self.get, self.clock
         self.get, self.clock = other.get, other.clock
         try:
@@ -86,7 +91,7 @@ class Backends:
             self.get, self.clock = own
 
 
-class VerbsBase:
+class ApiBase:
     def __init__(self, backends: Backends) -> None:
         self._backends = backends
 
@@ -95,31 +100,31 @@ class VerbsBase:
         return self._backends.get()
 
     def _open(self, about: str, timeout: object) -> tuple[Backend, float]:
-        """Return the backend, and the timeout in seconds. Raises UsageError for a closed coordinator or a bad timeout."""
+        """Return the backend and the timeout in seconds. Raises UsageError if closed or if the timeout is invalid."""
         backend = self._backends.get()
         if backend.loop.closing:
             raise closed_error(about)
         return backend, backend.timeout(timeout)
 
 
-class Verbs(VerbsBase):
-    """The base of what threads use. A verb ends with ``return self._run(…)``, ``self._follow(…)`` or ``self._list(…)``."""
+class BlockingApi(ApiBase):
+    """Base class of the blocking API. Methods must return the result of ``_run``, ``_run_steps`` or ``_list``."""
 
     def _run(self, call: Call[T]) -> T:
         return self._backend.run(call)
 
-    def _follow(self, steps: Steps[T]) -> T:
-        go_on: Callable[[], Call[Any]] = functools.partial(next, steps)
+    def _run_steps(self, steps: Steps[T]) -> T:
+        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
         while True:
             try:
-                call = go_on()
+                call = advance()
             except StopIteration as end:
                 value: T = end.value
                 return value
             try:
-                go_on = functools.partial(steps.send, self._backend.run(call))
+                advance = functools.partial(steps.send, self._backend.run(call))
             except Exception as error:
-                go_on = functools.partial(steps.throw, error)
+                advance = functools.partial(steps.throw, error)
 
     def _list(self, page_at: Callable[[Any], Call[Page[T]]]) -> Iterator[T]:
         cursor = None
@@ -131,24 +136,24 @@ class Verbs(VerbsBase):
                 return
 
 
-class AsyncVerbs(VerbsBase):
-    """The base of what tasks use. Its verbs are those of a ``Verbs``, through ``awaited`` or ``iterated``."""
+class AsyncApi(ApiBase):
+    """Base class of the asyncio API. It reuses blocking methods through ``async_method`` and ``async_listing``."""
 
     async def _run(self, call: Call[T]) -> T:
         return await self._backend.run_async(call)
 
-    async def _follow(self, steps: Steps[T]) -> T:
-        go_on: Callable[[], Call[Any]] = functools.partial(next, steps)
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
         while True:
             try:
-                call = go_on()
+                call = advance()
             except StopIteration as end:
                 value: T = end.value
                 return value
             try:
-                go_on = functools.partial(steps.send, await self._backend.run_async(call))
+                advance = functools.partial(steps.send, await self._backend.run_async(call))
             except Exception as error:
-                go_on = functools.partial(steps.throw, error)
+                advance = functools.partial(steps.throw, error)
 
     async def _list(self, page_at: Callable[[Any], Call[Page[T]]]) -> AsyncIterator[T]:
         cursor = None
@@ -161,20 +166,22 @@ class AsyncVerbs(VerbsBase):
                 return
 
 
-def awaited(verb: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """Return the form for tasks of a blocking verb: with an ``AsyncVerbs``, what the verb returns can be awaited."""
+def async_method(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    """Reuse a blocking method as a coroutine method of an ``AsyncApi``, whose ``_run`` is awaitable."""
 
-    @functools.wraps(verb)
-    async def for_tasks(self: AsyncVerbs, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        asked: Any = verb(self, *args, **kwargs)
-        value: T = await asked
+    @functools.wraps(method)
+    async def for_tasks(self: AsyncApi, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        pending: Any = method(self, *args, **kwargs)
+        value: T = await pending
         return value
 
     return for_tasks
 
 
-def iterated(verb: Callable[Concatenate[Any, P], Iterator[T]]) -> Callable[Concatenate[Any, P], AsyncIterator[T]]:
-    """Return the form for ``async for`` of a listing: with an ``AsyncVerbs``, the verb returns an asynchronous iterator."""
-    same: Any = verb
+def async_listing(
+    method: Callable[Concatenate[Any, P], Iterator[T]],
+) -> Callable[Concatenate[Any, P], AsyncIterator[T]]:
+    """Reuse a listing method on an ``AsyncApi``, where it returns an async iterator. Only its type changes."""
+    same: Any = method
     listing: Callable[Concatenate[Any, P], AsyncIterator[T]] = same
     return listing

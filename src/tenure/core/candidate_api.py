@@ -1,4 +1,4 @@
-"""The verbs about candidates: register, list, elect, and acquire a lease if elected. For threads and for tasks."""
+"""The coordinator's methods for strategic elections: registering, listing and electing candidates."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tenure.core import arguments
+from tenure.core.api_base import ApiBase, AsyncApi, BlockingApi, async_method
 from tenure.core.backend import Election
 from tenure.core.candidates import (
     Candidacy,
@@ -18,18 +19,17 @@ from tenure.core.candidates import (
 )
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.core.verbs import AsyncVerbs, Verbs, VerbsBase, awaited
 
 TTL_S: Final = 30.0
 CLAIM_TIMEOUT_S: Final = 1.0
 
 
-class CandidateVerbs(Verbs):
-    """For threads: a part of ``Coordinator``."""
+class CandidateApi(BlockingApi):
+    """The methods of ``Coordinator`` that deal with candidates."""
 
     @property
     def node_id(self) -> str:
-        """The node id that people see for leases and candidates of this coordinator, unless a call gives another."""
+        """The default display name for this coordinator's leases and candidates."""
         return self._backends.node_id
 
     def register_candidate(
@@ -41,22 +41,24 @@ class CandidateVerbs(Verbs):
         only_if_absent: bool = False,
         timeout: arguments.Seconds | None = None,
     ) -> bool:
-        """Register a candidate for ``name``, for ``ttl`` seconds. Register again in time to keep its place and its counters.
+        """Register a candidate for ``name`` for ``ttl`` seconds.
+
+        Register it again before it expires to keep its position and its counters.
 
         Args:
-            name: as in ``acquire``.
-            info: the candidate, with weight (0 or more), rank and metadata. What the cluster counts itself is ignored.
-            ttl: seconds of cluster time, 0.1 to 7 days. It never shortens an earlier registration.
-            only_if_absent: change nothing if ``name`` has a candidate with this node id.
-            timeout: seconds. None: the coordinator's.
+            name: the lease name, as in ``acquire``.
+            info: the candidate's node id, weight, rank and metadata. Fields that the backend maintains are ignored.
+            ttl: seconds, 0.1 to 7 days. An existing registration is never shortened.
+            only_if_absent: do nothing if a candidate with this node id is already registered for ``name``.
+            timeout: seconds. Defaults to the coordinator's timeout.
 
         Returns:
-            False if ``only_if_absent`` is set and there was such a candidate.
+            False if ``only_if_absent`` is set and the candidate already existed, otherwise True.
 
         Raises:
-            UsageError: a bad argument.
-            Unavailable: the candidate was not registered, or a limit is reached.
-            Indeterminate: no answer in time; the candidate may have been registered.
+            UsageError: an argument is invalid.
+            Unavailable: the backend is unreachable or has reached a limit. The candidate was not registered.
+            Indeterminate: the request timed out, and the candidate may have been registered.
         """
         backend, timeout_s = self._open("register_candidate", timeout)
         candidate = (arguments.name(name), checked(info), arguments.lease_ms(ttl, "ttl"))
@@ -67,8 +69,9 @@ class CandidateVerbs(Verbs):
     def unregister_candidate(
         self, name: str, node_id: str | None = None, *, timeout: arguments.Seconds | None = None
     ) -> None:
-        """End a candidate's registration. ``node_id`` None: the coordinator's. An unknown candidate is no error. Errors as in
-        ``register_candidate``.
+        """Unregister a candidate, or do nothing if it is not registered.
+
+        ``node_id`` defaults to the coordinator's node id. Raises the same errors as ``register_candidate``.
         """
         backend, timeout_s = self._open("unregister_candidate", timeout)
         who = backend.node_id if node_id is None else arguments.node_id(node_id)
@@ -82,11 +85,11 @@ class CandidateVerbs(Verbs):
         *,
         timeout: arguments.Seconds | None = None,
     ) -> Candidacy:
-        """Keep a candidate registered until you close the returned candidacy or this process ends. It is renewed after each third of
-        ``ttl``.
+        """Keep a candidate registered until you close the returned ``Candidacy`` or this process exits.
 
-        Candidacies of one coordinator with the same name and node id share one registration, which ends with the last of them.
-        Arguments and errors as in ``register_candidate``.
+        The registration is renewed every ``ttl / 3`` seconds. Candidacies with the same coordinator, name and node id
+        share one registration, which ends when the last of them is closed. The arguments and errors are the same as for
+        ``register_candidate``.
         """
         backend, timeout_s = self._open("keep_candidate", timeout)
         return self._run(
@@ -94,12 +97,20 @@ class CandidateVerbs(Verbs):
         )
 
     def candidates(self, name: str, *, timeout: arguments.Seconds | None = None) -> Candidates:
-        """The candidates for ``name``, with every change that was acknowledged before this call. Raises UsageError, Unavailable."""
+        """Return the candidates for ``name``, reflecting every change that was acknowledged before this call.
+
+        Raises:
+            UsageError: an argument is invalid.
+            Unavailable: the backend did not respond in time.
+        """
         backend, timeout_s = self._open("candidates", timeout)
         return self._run(backend.candidates(arguments.name(name), timeout_s))
 
     def elect(self, name: str, strategy: Strategy, *, timeout: arguments.Seconds | None = None) -> ElectionResult:
-        """Ask a strategy who should lead ``name``, and why. This changes nothing and grants nothing. Errors as in ``candidates``."""
+        """Return the candidate that ``strategy`` would elect for ``name``, with the scores behind that choice.
+
+        This is a dry run that does not acquire a lease. Raises the same errors as ``candidates``.
+        """
         return strategy.elect(self.candidates(name, timeout=timeout))
 
     def acquire_elected(
@@ -117,42 +128,46 @@ class CandidateVerbs(Verbs):
         node_id: str | None = None,
         timeout: arguments.Seconds | None = None,
     ) -> Lease | None:
-        """Get a lease on ``name`` as the candidate that the strategy elects. None if another candidate leads until ``wait_time`` is over.
+        """Acquire a lease on ``name`` if the strategy elects this candidate.
 
-        The lease is granted only if the candidates are still those that the strategy saw; otherwise the client looks again. The
-        candidate in place k behind the winner may claim the name k times ``claim_timeout`` after the name's first claim, by cluster
-        time. So a winner that is dead or does not claim delays the others but never blocks them.
+        Returns None if this candidate does not get its turn within ``wait_time``.
+
+        The lease is only granted if the candidates have not changed since the strategy ranked them; otherwise the
+        election is repeated. The candidate ranked k places behind the winner may acquire the lease k times
+        ``claim_timeout`` after the first attempt by any candidate. A winner that is dead or idle therefore delays the
+        others, but never blocks them.
 
         Args:
-            strategy: use the same one for all candidates of a name. Otherwise the winner is a matter of luck, though there are never
-                two. It runs in the calling thread, and its errors reach you.
+            strategy: ranks the candidates. Use the same strategy for all candidates of a name; otherwise the winner is
+                arbitrary, although there is still only one. The strategy runs in the calling thread, and its exceptions
+                propagate to you.
             claim_timeout: seconds, 0 to 7 days.
-            node_id: the candidate, which must be registered. None: the coordinator's.
+            node_id: the registered candidate to act as. Defaults to the coordinator's node id.
 
-        All other arguments and errors as in ``acquire``. The client learns when a holder ends. While the name is free and others come
-        first, it looks again every tenth of a second.
+        The other arguments and the errors are the same as for ``acquire``. While the lease is held, the client waits
+        for a notification. While it is free but other candidates rank higher, the client polls every 0.1 seconds.
         """
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, self._backend.node_id,
-            free_early,
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend,
+            metadata, node_id, self._backend.node_id, free_early,
         )  # fmt: skip
         election = _election(self, spec, strategy, claim_timeout, timeout)
         try:
-            leases = self._follow(election.steps())
-            # Made inside the ``try``: Ctrl-C may come until the very return.
+            leases = self._run_steps(election.steps())
+            # Create the handle inside the ``try``, so that a Ctrl-C just before the return does not leak the lease.
             return None if leases is None else Lease(self._backend, leases[0])
         except BaseException:
             self._backend.loop.post(election.give_up)
             raise
 
 
-class AsyncCandidateVerbs(AsyncVerbs):
-    """For tasks: a part of ``AsyncCoordinator``. Arguments, values and errors are those of ``CandidateVerbs``."""
+class AsyncCandidateApi(AsyncApi):
+    """The asyncio version of ``CandidateApi``, with the same arguments, results and errors."""
 
-    register_candidate = awaited(CandidateVerbs.register_candidate)
-    unregister_candidate = awaited(CandidateVerbs.unregister_candidate)
-    keep_candidate = awaited(CandidateVerbs.keep_candidate)
-    candidates = awaited(CandidateVerbs.candidates)
+    register_candidate = async_method(CandidateApi.register_candidate)
+    unregister_candidate = async_method(CandidateApi.unregister_candidate)
+    keep_candidate = async_method(CandidateApi.keep_candidate)
+    candidates = async_method(CandidateApi.candidates)
 
     async def elect(self, name: str, strategy: Strategy, *, timeout: arguments.Seconds | None = None) -> ElectionResult:
         """See ``Coordinator.elect``."""
@@ -175,13 +190,13 @@ class AsyncCandidateVerbs(AsyncVerbs):
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire_elected``. The strategy runs in the calling task."""
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend, metadata, node_id, self._backend.node_id,
-            free_early,
+            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend,
+            metadata, node_id, self._backend.node_id, free_early,
         )  # fmt: skip
         election = _election(self, spec, strategy, claim_timeout, timeout)
         try:
-            leases = await self._follow(election.steps())
-            # Made inside the ``try``: Ctrl-C may come until the very return.
+            leases = await self._run_steps(election.steps())
+            # Create the handle inside the ``try``, so that a Ctrl-C just before the return does not leak the lease.
             return None if leases is None else AsyncLease(self._backend, leases[0])
         except BaseException:
             self._backend.loop.post(election.give_up)
@@ -189,10 +204,10 @@ class AsyncCandidateVerbs(AsyncVerbs):
 
 
 def _election(
-    verbs: VerbsBase, spec: arguments.AcquireSpec, strategy: Strategy, claim_timeout: object, timeout: object
+    api: ApiBase, spec: arguments.AcquireSpec, strategy: Strategy, claim_timeout: object, timeout: object
 ) -> Election:
     checked_strategy(strategy)
-    backend, timeout_s = verbs._open("acquire", timeout)
+    backend, timeout_s = api._open("acquire", timeout)
     return backend.election(
         spec, strategy, arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS), timeout_s
     )
