@@ -1,4 +1,4 @@
-"""Reads the project's Markdown files: links, headings, code blocks."""
+"""Helpers that extract links, headings, tables and code blocks from the project's Markdown files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXAMPLE = re.compile(r"<!-- example: ([\w-]+) -->\n```python\n(.*?)^```$", re.MU
 
 @dataclass(frozen=True)
 class Block:
-    """A fenced block: where it begins, its language, its text."""
+    """A fenced code block in a Markdown file."""
 
     file: str
     line: int
@@ -26,7 +26,7 @@ class Block:
 
     @property
     def to_run(self) -> str:
-        """The text without the lines of ``not_run.py``. A YAML document counts as one line."""
+        """The block's text without the lines listed in ``not_run.py``. A YAML document counts as one line."""
         text = textwrap.dedent(self.text)
         return "\n".join(
             line
@@ -40,12 +40,12 @@ def markdown_files() -> list[str]:
 
 
 def links(name: str) -> Iterator[str]:
-    """Targets of all links outside of code."""
+    """Yield the target of every link that is not inside code."""
     yield from LINK.findall(re.sub(r"`[^`\n]*`", "", FENCE.sub("", read(name))))
 
 
 def anchors(name: str) -> set[str]:
-    """The anchors of a file's headings, as web views of repositories make them."""
+    """Return the anchors that GitHub generates for a file's headings."""
     found = set()
     for line in FENCE.sub("", read(name)).splitlines():
         if line.startswith("#"):
@@ -61,19 +61,23 @@ def blocks(name: str) -> Iterator[Block]:
 
 
 def typed(name: str, piece: str) -> str:
-    """The one block of a page that contains ``piece``. Run all of it. Write both arguments out: test_blocks.py looks for them."""
+    """Return the commands of the only block on a page that contains ``piece``.
+
+    Pass both arguments as string literals, because test_blocks.py searches the tests for these calls to check that
+    every block is run.
+    """
     found = [block for block in blocks(name) if block.language != "python" and piece in " ".join(block.text.split())]
     assert len(found) == 1, f"{len(found)} blocks of {name} contain {piece!r}"
     return found[0].to_run
 
 
 def examples(name: str) -> dict[str, str]:
-    """The named Python examples of a file."""
+    """Return a file's Python examples by name."""
     return dict(EXAMPLE.findall(read(name)))
 
 
 def rows(name: str, heading: str = "") -> list[list[str]]:
-    """The cells of a page's tables, or of those under one heading, without the tables' heads."""
+    """Return the body rows of a page's tables, or only of the tables under ``heading``."""
     text = read(name).partition(heading)[2].partition("\n## ")[0] if heading else read(name)
     table = [line for line in text.splitlines() if line.startswith("|")]
     rules = [at for at, line in enumerate(table) if set(line) <= set("|- ")]
@@ -82,5 +86,5 @@ def rows(name: str, heading: str = "") -> list[list[str]]:
 
 
 def at_ports(text: str, ports: Sequence[int]) -> str:
-    """A program of the docs with 7101 and the ports after it replaced."""
+    """Replace the ports 7101 to 7109 in an example with ``ports``."""
     return re.sub(r"\b710([1-9])\b", lambda found: str(ports[int(found[1]) - 1]), text)

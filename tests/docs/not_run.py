@@ -1,12 +1,13 @@
-"""The lines of the docs that no test runs: the reason, and how each line begins.
+"""Prefixes of the commands in the docs that no test runs, grouped by reason.
 
-Two more run in part: ``systemctl enable`` without ``--now``, and ``kubectl exec`` in directories instead of containers.
+Two other commands are only partly tested: ``systemctl enable`` runs without ``--now``, and ``kubectl exec`` runs in
+directories instead of containers.
 """
 
 NOT_RUN = {
     "needs a Docker engine": ("docker build ", "docker compose "),
     "needs cert-manager, which runs in containers": ("apiVersion: cert-manager.io/",),
-    "needs the network or compiles; .ci/run, tox and tests/packaging install and build in their own words": (
+    "needs the network or a compiler; .ci/run, tox and tests/packaging run equivalent commands": (
         "python -m venv .venv ",
         "python -m pip install ",
         "python3 -m venv /opt/tenure ",

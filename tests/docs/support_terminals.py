@@ -1,7 +1,4 @@
-"""Lines and programs of a page, each process with an output of its own: what a reader does in several terminals.
-
-Knows: how a line is started, and where its output is. Must not know: what it prints.
-"""
+"""Runs commands from the docs in separate shells, as a reader would in several terminals."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ def needs(*programs: str) -> None:
 
 
 class Terminal:
-    """One shell, and what it starts."""
+    """A shell in its own process group, with its output captured in a file."""
 
     def __init__(self, lines: str, output: Path, variables: dict[str, str]) -> None:
         self._output = output
@@ -59,7 +56,10 @@ class Terminal:
 
 
 class Reader(ExitStack):
-    """Types lines in one directory, with ``ports`` in place of 7101 and the next ones. In the end all processes are killed."""
+    """Runs commands in one directory, and kills all of their processes on exit.
+
+    The documented ports, 7101 and up, are replaced with ``ports``.
+    """
 
     def __init__(self, directory: Path, ports: Sequence[int] = (), /, **variables: str) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class Reader(ExitStack):
         self._started = 0
 
     def save(self, name: str, text: str) -> None:
-        """Write a file. If it is a program, lines find it by its name."""
+        """Write an executable file to the directory, which is on the commands' PATH."""
         path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(at_ports(text, self.ports), "utf-8")
@@ -81,20 +81,20 @@ class Reader(ExitStack):
     def start(self, lines: str) -> Terminal:
         self._started += 1
         terminal = Terminal(at_ports(lines, self.ports), self.directory / f"terminal-{self._started}", self._variables)
-        # pytest shows it if the test fails.
+        # Print the output on exit, so that pytest shows it if the test fails.
         self.callback(lambda: sys.stdout.write(f"$ {lines}\n{terminal.printed()[-2000:]}\n"))
         self.callback(terminal.end, signal.SIGKILL)
         return terminal
 
     def run(self, lines: str, status: int = 0) -> str:
-        """Wait for the end, and return what was printed."""
+        """Run the commands, check their exit status, and return their output."""
         terminal = self.start(lines)
         assert terminal.process.wait(60) == status, f"{lines}\n{terminal.printed()}"
         return terminal.printed()
 
 
 def the_one_of(processes: list[Terminal], text: str) -> Terminal:
-    """Wait until one of the processes has printed the text, and check that it is the only one."""
+    """Wait until a process has printed ``text``, check that no other one has, and return it."""
     eventually(lambda: any(text in process.printed() for process in processes), 40.0, f"one prints {text!r}")
     (one,) = (process for process in processes if text in process.printed())
     return one

@@ -1,4 +1,4 @@
-"""Every fenced block of README and docs/ is run by a test, or is output or a diagram, or is listed in ``not_run.py``."""
+"""Checks that every command block in the docs is either run by a test or listed in ``not_run.py``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CALL = re.compile(r'\btyped\("([^"]+)", "([^"]+)"\)')
 BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README", "docs/")) for block in blocks(page)]
 
 
-def test_a_test_asks_for_every_block() -> None:
+def test_every_command_block_is_tested() -> None:
     asked = {(page, typed(page, piece)) for name in files("tests") for page, piece in CALL.findall(read(name))}
     asked |= {
         (block.file, block.to_run)
@@ -25,12 +25,12 @@ def test_a_test_asks_for_every_block() -> None:
         for block in blocks(f"docs/{page}.md")
         if not block.language
     }
-    # test_links.py looks after Python.
+    # Python blocks are checked by test_links.py.
     commands = [block for block in BLOCKS if block.language not in ("python", "text") and block.to_run]
     left = [f"{block.file}:{block.line}" for block in commands if (block.file, block.to_run) not in asked]
     assert not left, "run these with typed(page, piece), or mark output as ```text, or give a reason in not_run.py"
 
 
-def test_every_line_that_is_not_run_is_still_on_a_page() -> None:
+def test_not_run_list_has_no_stale_entries() -> None:
     lines = [line.strip() for block in BLOCKS for line in block.text.splitlines()]
     assert not [beginning for beginning in BEGINNINGS if not any(line.startswith(beginning) for line in lines)]

@@ -1,4 +1,4 @@
-"""The files of ``deploy/``: their commands are valid, and the StatefulSet's nodes form a group and live through an update."""
+"""Tests the files in ``deploy/``, and the commands in docs/deployment.md and docs/once.md."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def variables(lines: str) -> dict[str, str]:
 
 
 def commands_of_units() -> Iterator[tuple[str, list[str], dict[str, str]]]:
-    """(file, words, environment) of each."""
+    """Yield the file name, arguments and environment of each systemd unit."""
     for name in UNITS:
         text = read(name)
         (line,) = re.findall(rf"^ExecStart={PROGRAM} (.*)$", text, re.MULTILINE)
@@ -64,7 +64,7 @@ def commands_of_compose() -> Iterator[tuple[str, list[str], dict[str, str]]]:
 
 
 def accept(where: str, words: list[str], environ: dict[str, str], secrets: Path) -> None:
-    """Have the command's own parser read a command line. The secrets are elsewhere."""
+    """Check that the CLI parses a command line, using ``secrets`` in place of the secret files in /etc/tenure."""
     (action,) = actions_of(words[0]).values()
     parser = make_parser(words[0], action, where)
     here = {key: re.sub(r"^/etc/tenure/\w+\.secrets$", str(secrets), value) for key, value in environ.items()}
@@ -83,7 +83,7 @@ def secrets(tmp_path: Path) -> Path:
 
 
 @pytest.mark.fast
-def test_every_command_of_the_units_is_accepted(secrets: Path) -> None:
+def test_systemd_unit_commands_parse(secrets: Path) -> None:
     found = list(commands_of_units())
     assert {words[0] for _, words, _ in found} == {"node", "lock"}
     for command in found:
@@ -91,7 +91,7 @@ def test_every_command_of_the_units_is_accepted(secrets: Path) -> None:
 
 
 @pytest.mark.fast
-def test_every_command_of_the_compose_file_is_accepted(secrets: Path) -> None:
+def test_compose_commands_parse(secrets: Path) -> None:
     found = list(commands_of_compose())
     assert [words[0] for _, words, _ in found] == ["node", "node", "node", "status"]
     for command in found:
@@ -99,7 +99,7 @@ def test_every_command_of_the_compose_file_is_accepted(secrets: Path) -> None:
 
 
 @pytest.mark.fast
-def test_the_image_is_built_from_files_that_exist() -> None:
+def test_containerfile_copies_existing_files() -> None:
     copied = re.findall(r"^COPY (.+) \S+$", read("deploy/Containerfile"), re.MULTILINE)
     assert copied
     assert not [name for line in copied for name in line.split() if not (ROOT / name).exists()]
@@ -117,7 +117,7 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.fast
-def test_the_manifests_fit_together() -> None:
+def test_kubernetes_manifests_are_consistent() -> None:
     kinds = {each["kind"]: each for name in MANIFESTS for each in documents(name)}
     nodes, service, budget = stateful_set()["spec"], kinds["Service"], kinds["PodDisruptionBudget"]["spec"]
     labels = nodes["template"]["metadata"]["labels"]
@@ -126,7 +126,7 @@ def test_the_manifests_fit_together() -> None:
     )
     assert nodes["serviceName"] == service["metadata"]["name"]
     assert nodes["replicas"] // 2 >= budget["maxUnavailable"]
-    # Without these, the first node would wait for the others, and they for the first.
+    # Without these settings, the first pod would never become ready and the others would never start.
     assert service["spec"]["publishNotReadyAddresses"]
     assert nodes["podManagementPolicy"] == "Parallel"
 
@@ -144,7 +144,7 @@ if words[0] == "exec":
 
 
 def repairs(directory: Path, addresses: dict[str, str]) -> Iterator[Callable[[], None]]:
-    """What the page says for a group with a backup, and for one with one surviving volume. Here the pods are directories."""
+    """Yield functions that run the documented restore and recovery commands, with directories in place of pods."""
     (directory / "kubectl").write_text(
         KUBECTL.format(python=sys.executable, directory=str(directory), addresses=addresses)
     )
@@ -167,7 +167,7 @@ def repairs(directory: Path, addresses: dict[str, str]) -> Iterator[Callable[[],
         yield run
 
 
-def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(secrets: Path, tmp_path: Path) -> None:
+def test_stateful_set_nodes_survive_update_restore_and_recovery(secrets: Path, tmp_path: Path) -> None:
     found = stateful_set()
     (container,) = found["spec"]["template"]["spec"]["containers"]
     names = [f"{found['metadata']['name']}-{number}" for number in range(found["spec"]["replicas"])]
@@ -192,7 +192,7 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
         running[name] = start(command(name), tmp_path, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def ready(name: str) -> bool | None:
-        """None: the probe is not answered yet."""
+        """Return the result of the readiness probe, or None if the port is not open yet."""
         try:
             return fetch(f"http://{probed[name]}{probe['path']}") == "caught up\n"
         except urllib.error.HTTPError:
@@ -213,7 +213,7 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
             assert running[name].wait(found["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]) == 0
             result = tenure(["lock", "job", *client, "--", "true"], tmp_path, timeout_s=60)
             assert result.returncode == 0, result.stderr
-            # Even a node that lost its volume counts again once it is ready. So the next one may stop at once.
+            # A node that lost its volume votes again once it is ready, so it is then safe to stop the next one.
             shutil.rmtree(tmp_path / name)
             run(name)
             eventually(partial(ready, name), 60, f"{name} has caught up")
@@ -233,10 +233,8 @@ def test_the_nodes_of_the_stateful_set_form_a_group_and_live_through_an_update(s
             process.wait()
 
 
-def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends_a_mail(
-    secrets: Path, tmp_path: Path
-) -> None:
-    """The lines of docs/once.md, in the environment that cron gives them."""
+def test_crontab_line_runs_job_once_without_mail(secrets: Path, tmp_path: Path) -> None:
+    """Run the crontab lines from docs/once.md in cron's minimal environment."""
     program, job = tmp_path / "program", tmp_path / "job"
     program.write_text(f'#!/bin/sh\nPYTHONPATH={environ()["PYTHONPATH"]} exec {sys.executable} -m cluster "$@"\n')
     job.write_text(f"#!/bin/sh\necho done; echo $TENURE_NAME >> {tmp_path}/ran\n")
@@ -253,7 +251,7 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
         "tenure-1:": "127.0.0.1:",
         "tenure-2:7101": "127.0.0.1:7102",
         "tenure-3:7101": "127.0.0.1:7103",
-        # Cron itself removes this backslash.
+        # Cron removes this backslash before it runs the command.
         r"\%": "%",
     }
     for old, new in here.items():
@@ -268,7 +266,7 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
         assert (tmp_path / "etc/client.secrets").stat().st_mode & 0o777 == 0o600
         for number, line in enumerate(lines, 1):
             command = ["/bin/sh", "-c", at_ports(line, ports_of(group))]
-            # One after the other, as with clocks that differ.
+            # Run the three machines in sequence, as if their clocks were skewed.
             for _ in range(3):
                 result = subprocess.run(
                     command,
@@ -284,7 +282,7 @@ def test_one_of_three_machines_with_the_crontab_line_runs_the_job_and_none_sends
         assert reader.run(history).count("completed") == 1
 
 
-def test_the_job_calls_its_dead_mans_switch_and_does_not_fail_with_it(tmp_path: Path) -> None:
+def test_failed_healthcheck_ping_does_not_fail_job(tmp_path: Path) -> None:
     needs("curl")
     with socket.create_server(("127.0.0.1", 0)) as service, Reader(tmp_path, no_proxy="*") as reader:
         service.settimeout(30)

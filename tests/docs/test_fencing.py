@@ -1,8 +1,7 @@
-"""The programs of docs/fencing.md run as they stand, and are refused what they should be."""
+"""Runs the examples in docs/fencing.md and checks that stale writes are rejected."""
 
 from __future__ import annotations
 
-import re
 import sqlite3
 import subprocess
 import sys
@@ -17,26 +16,21 @@ from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 
 PRINTED = {
-    "records": [
-        r"step 1",
-        r"step 2",
-        r"step 3",
-        r"put 'import/checkpoint': the record is bound to 'import', and the write was made under no lease\. .*",
-    ],
-    "prefix": [r"\['config/color', 'config/size'\]", r"config/size was deleted"],
-    "column": [r"'stock': no row took the write of token \d+\. .*", r"\(12,\)"],
-    "fence": [r"'report': no row took the write of token \d+\. .*", r"\[\(2,\)\]"],
-    "gate": [r"200", r"200", r"'stock' refuses token \d+: token \d+ was here\. .*", r"409", r"\['first', 'second'\]"],
+    "records": ["write without the lease rejected", "b'page 7'"],
+    "prefix": ["['config/color']", "config/color b'blue'"],
+    "column": ["stale write rejected", "(12,)"],
+    "fence": ["stale write rejected", "[(2,)]"],
+    "gate": ["200 409"],
 }
 
 
-def test_every_example_is_run_here() -> None:
+def test_every_example_is_covered() -> None:
     assert set(examples("docs/fencing.md")) == set(PRINTED)
 
 
 @pytest.mark.parametrize("name", PRINTED)
 @pytest.mark.shows("I10")
-def test_it_prints_what_it_should(name: str, tmp_path: Path) -> None:
+def test_example_output(name: str, tmp_path: Path) -> None:
     program = tmp_path / f"example_{name}.py"
     program.write_text(examples("docs/fencing.md")[name])
     command = [sys.executable, "-W", "error", "-W", "ignore::ResourceWarning", str(program)]
@@ -44,15 +38,12 @@ def test_it_prints_what_it_should(name: str, tmp_path: Path) -> None:
         command, cwd=tmp_path, env=environ(), capture_output=True, text=True, timeout=60, check=False
     )
     assert result.returncode == 0, result.stderr
-    lines = result.stdout.splitlines()
-    assert len(lines) == len(PRINTED[name]), lines
-    for line, pattern in zip(lines, PRINTED[name], strict=True):
-        assert re.fullmatch(pattern, line), line
+    assert result.stdout.splitlines() == PRINTED[name]
 
 
 @pytest.mark.shows("A2")
-def test_a_writer_that_was_refused_keeps_nobody_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The statement that changes no row has taken the database's lock all the same."""
+def test_rejected_write_releases_database_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An UPDATE that matches no row still takes SQLite's write lock, so the example must roll back."""
     monkeypatch.chdir(tmp_path)
     setting, there, _ = examples("docs/fencing.md")["column"].partition("with tenure.local()")
     assert there

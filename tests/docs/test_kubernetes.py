@@ -1,4 +1,4 @@
-"""The ``kubectl`` lines of docs/deployment.md, with a real API server and real controllers. No container runs."""
+"""Runs the ``kubectl`` commands from docs/deployment.md against a real API server, without any containers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,20 @@ from tests.house import ROOT
 
 pytestmark = pytest.mark.long
 
-ETCD = "etcd --listen-client-urls http://127.0.0.1:7102 --advertise-client-urls http://127.0.0.1:7102 --listen-peer-urls http://127.0.0.1:7103"
-SERVER = """kube-apiserver --bind-address 127.0.0.1 --secure-port 7101 --etcd-servers http://127.0.0.1:7102 --cert-dir . \
-    --advertise-address 192.0.2.1 --token-auth-file tokens --disable-admission-plugins ServiceAccount --watch-cache=false \
-    --service-account-issuer test --service-account-key-file key --service-account-signing-key-file key"""
-CONTROLLERS = "kube-controller-manager --kubeconfig config --secure-port 0 --leader-elect=false --controllers statefulset,garbagecollector"
+ETCD = (
+    "etcd --listen-client-urls http://127.0.0.1:7102 --advertise-client-urls http://127.0.0.1:7102 "
+    "--listen-peer-urls http://127.0.0.1:7103"
+)
+SERVER = (
+    "kube-apiserver --bind-address 127.0.0.1 --secure-port 7101 --etcd-servers http://127.0.0.1:7102 --cert-dir . "
+    "--advertise-address 192.0.2.1 --token-auth-file tokens --disable-admission-plugins ServiceAccount "
+    "--watch-cache=false --service-account-issuer test --service-account-key-file key "
+    "--service-account-signing-key-file key"
+)
+CONTROLLERS = (
+    "kube-controller-manager --kubeconfig config --secure-port 0 --leader-elect=false "
+    "--controllers statefulset,garbagecollector"
+)
 CONFIG = """
 clusters: [{name: test, cluster: {server: "https://127.0.0.1:7101", certificate-authority: apiserver.crt}}]
 users: [{name: test, user: {token: secret}}]
@@ -33,7 +42,7 @@ READY = json.dumps({"status": {"phase": "Running", "conditions": [{"type": "Read
 def reader(tmp_path: Path) -> Iterator[Reader]:
     needs("kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "openssl", "curl")
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    # With fewer garbage collections, these programs start sooner.
+    # GOGC reduces garbage collection, which makes these Go programs start faster.
     with Reader(tmp_path, KUBECONFIG=str(tmp_path / "config"), HOME=str(tmp_path), GOGC="400") as reader:
         reader.save("config", CONFIG)
         reader.save("tokens", "secret,test,1,system:masters")
@@ -57,11 +66,11 @@ def pods(reader: Reader) -> Any:
     return get(reader, "pods")["items"]
 
 
-def test_the_lines_create_the_pods_replace_them_for_a_repair_and_guard_their_port(reader: Reader) -> None:
+def test_kubectl_commands_deploy_repair_and_apply_network_policy(reader: Reader) -> None:
     reader.run(typed("docs/security.md", "umask"))
     rollout = the_one_of([reader.start(typed("docs/deployment.md", "kubectl create secret"))], "Waiting for")
     pod, _, _ = pods(reader)
-    # A kubelet would report this.
+    # There is no kubelet, so mark the pods as ready by hand.
     reader.run(f"kubectl patch pods tenure-0 tenure-1 tenure-2 --subresource status --patch '{READY}'")
     assert rollout.process.wait(30) == 0
     (mounted,) = (volume["secret"]["secretName"] for volume in pod["spec"]["volumes"] if "secret" in volume)

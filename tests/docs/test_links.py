@@ -1,4 +1,4 @@
-"""README and docs: every link leads somewhere, every command line in them is one that the program accepts."""
+"""Checks that all links in the docs resolve, and that the CLI accepts every documented command line."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tenure.cli.action import Action
 from tenure.cli.main import COMMANDS, actions_of, make_parser
-from tenure.cli.options import Action
 from tests.docs.markdown import anchors, blocks, examples, links, markdown_files
 from tests.house import ROOT, read
 
@@ -21,7 +21,7 @@ COMMAND_LINE = re.compile(r"(?:python -m (?:cluster|tenure)|\{prog\}|^ *tenure) 
 NODE_OPTIONS = re.compile(r"NodeGroup\([^)]*options=(\[[^\]]*\])")
 
 
-def test_every_link_leads_somewhere() -> None:
+def test_links_resolve() -> None:
     broken = []
     for name in markdown_files():
         for target in links(name):
@@ -38,14 +38,14 @@ def test_every_link_leads_somewhere() -> None:
 
 
 def _is_python(text: str) -> bool:
-    """Whether a block calls something in Python, whatever language it names."""
+    """Return whether the text is Python code that contains a call, regardless of the block's declared language."""
     try:
         return any(isinstance(node, ast.Call) for node in ast.walk(ast.parse(textwrap.dedent(text))))
     except SyntaxError:
         return False
 
 
-def test_every_python_block_is_an_example_that_a_test_runs() -> None:
+def test_python_blocks_are_named_examples() -> None:
     unnamed = [
         f"{block.file}:{block.line}"
         for name in markdown_files()
@@ -56,12 +56,12 @@ def test_every_python_block_is_an_example_that_a_test_runs() -> None:
 
 
 def _actions() -> dict[str, Action]:
-    """Every command, and where a command has several actions every action."""
+    """Return every command and subcommand by name."""
     return {f"{command} {name}".strip(): action for command in COMMANDS for name, action in actions_of(command).items()}
 
 
 def _command_lines() -> list[tuple[str, str]]:
-    """Every command line of the docs and of the commands' own help."""
+    """Return the location and text of every command line in the docs and in the ``--help`` examples."""
     found = [
         (f"{name}:{block.line}", line.group(0))
         for name in markdown_files()
@@ -73,9 +73,9 @@ def _command_lines() -> list[tuple[str, str]]:
     return found
 
 
-def test_every_command_line_of_the_docs_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_command_lines_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines, actions, seen = _command_lines(), _actions(), set()
-    # Files that options read at once are there; which files the docs have made before, their own tests tell.
+    # The parser reads secret files immediately, so they have to exist.
     monkeypatch.chdir(tmp_path)
     for name in ("node.secrets", "client.secrets"):
         (tmp_path / name).write_text("a secret of enough bytes")
@@ -95,14 +95,14 @@ def test_every_command_line_of_the_docs_is_accepted(tmp_path: Path, monkeypatch:
     assert seen == set(actions)
 
 
-def test_every_option_of_a_node_group_in_the_docs_is_accepted() -> None:
+def test_documented_node_group_options_parse() -> None:
     found = [ast.literal_eval(text) for name in markdown_files() for text in NODE_OPTIONS.findall(read(name))]
     assert found
     for options in found:
         make_parser("node", _actions()["node"], "t").parse_args(options)
 
 
-def test_every_help_explains_its_options_and_ends_with_an_example() -> None:
+def test_help_describes_options_and_ends_with_example() -> None:
     for command, action in _actions().items():
         assert action.example.rstrip().splitlines()[-1].startswith("  {prog} "), command
         parser = make_parser(command, action, "t")

@@ -1,4 +1,4 @@
-"""The command lines of the operators' pages run as they stand, in their order, against real nodes."""
+"""Runs the commands in docs/cli.md and docs/operations.md in order against real nodes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from tests.support_cluster import free_ports
 
 PAGES = ("cli", "operations")
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
-# All nodes are on one machine, nobody holds the name, and ``recover`` waits for ``--yes``.
+# These commands exit with status 1 here, because all nodes share one machine, the lease is not held, and ``recover``
+# needs ``--yes``.
 WARNS = ("tenure doctor", "tenure revoke", "tenure recover --listen 127.0.0.1:7101 --single\n")
 
 
 class Operator(ExitStack):
-    """Types lines in one directory. What goes on running ends with ``close``."""
+    """Runs commands in one directory. ``close`` kills those that are still running."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -38,7 +39,7 @@ class Operator(ExitStack):
             "backup" if word.startswith(("/var/backups", "FILE")) else word
             for word in shlex.split(at_ports(line, self._ports))[1:]
         ]
-        # ``bench`` would keep the machine busy for 20 s. ``tests/cli/test_bench.py`` runs it.
+        # Skip ``bench``, which takes 20 s and is covered by ``tests/cli/test_bench.py``.
         if line in self._running or words[0] == "bench":
             return
         if words[0] == "node" or "--watch" in words:
@@ -50,7 +51,7 @@ class Operator(ExitStack):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
+def test_documented_commands_succeed(page: str, tmp_path: Path) -> None:
     lines = [
         line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()
     ]
@@ -62,7 +63,7 @@ def test_every_line_does_its_work(page: str, tmp_path: Path) -> None:
             operator.type(line)
         operator.wait_for_a_leader()
         for line in lines:
-            # What the text around the line asks for.
+            # Perform the steps that the page describes in prose before this command.
             if "members add" in line:
                 operator.type(f"tenure node --listen 127.0.0.1:7104 --peers {NODES}")
             elif "restore" in line and not old.exists():

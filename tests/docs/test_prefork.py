@@ -1,4 +1,4 @@
-"""The application of docs/deployment.md runs under gunicorn; only its paths and its port are moved."""
+"""Runs the example from docs/deployment.md under gunicorn, changing only its paths and port."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FILE = "docs/deployment.md"
 
 
 @pytest.mark.parametrize("preload", [False, True])
-def test_the_application_runs_its_job_under_rising_tokens(
+def test_gunicorn_example_runs_schedule_with_increasing_tokens(
     preload: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     directory = tmp_path_factory.mktemp("prefork")

@@ -1,4 +1,4 @@
-"""The reference has every public name, and the page of log events every event."""
+"""Checks that the reference pages match the public names, commands and log events in the code."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ pytestmark = pytest.mark.fast
 LEVELS = frozenset({"debug", "info", "warning", "error", "exception", "critical"})
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")
 EVENT_AND_FIELD = re.compile(EVENT.pattern + r" \w+=%")
-# Their first word is put together where they are logged.
+# These event names are built at runtime, so the source scan cannot find them.
 COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreachable", "peer.uncallable"}
 
 
 def public_names() -> dict[str, list[str]]:
-    """Of ``tenure``, and of each public module the names that ``tenure`` itself does not have."""
+    """Return the public names of each module, without those that ``tenure`` itself exports."""
     modules = [
         importlib.import_module(f"tenure.{found.name}")
         for found in pkgutil.iter_modules(tenure.__path__)
@@ -38,13 +38,13 @@ def public_names() -> dict[str, list[str]]:
     return {"tenure": dir(tenure), **own}
 
 
-def test_the_reference_has_every_public_name_and_no_other() -> None:
+def test_reference_lists_exactly_the_public_names() -> None:
     for module, names in public_names().items():
         listed = re.findall(r"`(\w+)`", " ".join(cells[0] for cells in rows("docs/reference.md", f"## {module}\n")))
         assert sorted(listed) == sorted(names), module
 
 
-def test_every_file_and_method_that_the_docs_name_exists() -> None:
+def test_documented_files_and_methods_exist() -> None:
     text = "\n".join(read(name) for name in markdown_files())
     paths = set(re.findall(r"`((?:cluster|src|ext|tests|bench)/[\w./-]+)`", text))
     assert len(paths) > 60
@@ -60,14 +60,14 @@ def test_every_file_and_method_that_the_docs_name_exists() -> None:
     assert not missing
 
 
-def test_every_command_is_explained() -> None:
+def test_every_command_is_documented() -> None:
     assert {command for cells in rows("docs/cli.md") for command in re.findall(r"^\[?`(\w+)", cells[0])} >= set(
         COMMANDS
     )
 
 
 def logged_events() -> set[str]:
-    """The first word of each text that begins with an event and a field, and of each other line that the product logs."""
+    """Return the names of all events that the source code logs."""
     every = [node for name in files("cluster", "src") for node in nodes(name)]
     texts = [node.value for node in every if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     logged = [node.args[0] for node in every if isinstance(node, ast.Call) and node.args and _name(node.func) in LEVELS]
@@ -80,7 +80,7 @@ def _name(function: ast.expr) -> str:
     return function.attr if isinstance(function, ast.Attribute) else ""
 
 
-def test_the_page_of_log_events_has_every_event_and_no_other() -> None:
+def test_log_events_page_lists_exactly_the_logged_events() -> None:
     explained = {event for cells in rows("docs/log-events.md") for event in re.findall(r"`([^`]+)`", cells[0])}
     logged = logged_events()
     assert len(logged) > 80

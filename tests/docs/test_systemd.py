@@ -1,4 +1,4 @@
-"""The lines for systemd in docs/deployment.md, in a mount namespace that keeps all changes to itself."""
+"""Runs the systemd installation commands from docs/deployment.md in a private mount namespace."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ mount -n -t tmpfs none /run
 mount -n -t tmpfs none /var/log
 mount -n -t overlay -o lowerdir=/etc,upperdir=disk/changes,workdir=disk/scratch none /etc
 """
-# What systemd and the node would read.
+# Read the secret file as the unit's user, as the node would.
 READ_SECRETS = """
 eval "$(grep -E '^(User|EnvironmentFile)=' /etc/systemd/system/multi-user.target.wants/tenure.service)"
 . "$EnvironmentFile"
@@ -31,7 +31,7 @@ setpriv --reuid "$User" --regid "$User" --init-groups cat "$TENURE_SECRET_FILE"
 @pytest.mark.skipif(
     os.geteuid() != 0 or os.path.exists("/etc/tenure"), reason="the lines are for root, on a machine without tenure"
 )
-def test_the_unit_is_enabled_and_only_its_user_reads_the_secrets(tmp_path: Path) -> None:
+def test_unit_is_enabled_and_secrets_are_private(tmp_path: Path) -> None:
     needs("systemctl", "useradd", "setpriv")
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     with small_disk(tmp_path / "disk", 8 << 20) as disk, Reader(tmp_path) as reader:
@@ -43,7 +43,7 @@ def test_the_unit_is_enabled_and_only_its_user_reads_the_secrets(tmp_path: Path)
         if mounts.process.wait(60) != 0:
             pytest.skip(f"/etc cannot get an overlay here: {mounts.printed()}")
         reader.save("node.secrets", "a secret of enough bytes")
-        # No systemd runs here that could start the unit.
+        # Omit --now, because systemd is not running in the namespace.
         reader.run(inside(typed("docs/deployment.md", "systemctl enable --now").replace(" --now", "")))
         assert reader.run(inside(READ_SECRETS)) == "a secret of enough bytes"
         reader.run(inside("setpriv --reuid 65534 --regid 65534 --clear-groups test ! -r /etc/tenure/node.secrets"))
