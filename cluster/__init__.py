@@ -1,4 +1,4 @@
-"""The raft backend: a node, and its client. ``python -m cluster`` runs the command line."""
+"""The Raft backend: the node and its client. ``python -m cluster`` runs the command line."""
 
 from __future__ import annotations
 

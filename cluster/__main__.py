@@ -1,4 +1,4 @@
-"""``python -m cluster`` in a checkout. This is the only import from the raft backend up to the command line."""
+"""Entry point for ``python -m cluster`` in a checkout. No other module of the Raft backend imports the CLI."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""A backup: the state of a raft group in one file, and the state with which another group can begin.
+"""The backup file format, and the initial state of a Raft group that is restored from a backup.
 
-A file is ``TENUREB\\n``, u16 version, u16 0, u32 size of the head, u64 size of the state, the head (msgpack), the state, and the SHA-256 of
-everything before it.
+A backup file contains, in this order: the magic bytes ``TENUREB\\n``, the format version (u16), a reserved zero (u16),
+the header size (u32), the state size (u64), the header (msgpack), the state, and the SHA-256 of everything before it.
 """
 
 from __future__ import annotations
@@ -29,26 +29,28 @@ VERSION: Final = 1
 ID_BYTES: Final = 16
 _FRONT = struct.Struct("<8sHHIQ")
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
-# No time in milliseconds, index or term is ever larger.
+# Upper bound for the timestamps (in milliseconds), log indexes and terms in a header.
 _NUMBER_MAX: Final = 1 << 53
-_ANOTHER = "Take another backup; this one must not be restored"
+_USE_ANOTHER_HINT = "do not restore this file; use another backup"
 
 
 class BackupDamaged(CoordinationError):
-    """A file is not a complete backup."""
+    """The file is not a complete, valid backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """One backup.
+    """The contents of a backup file.
 
     Attributes:
         backup_id: 16 random bytes.
-        made_ms: the state has all writes from before this time, in milliseconds since 1970 by the wall clock of ``node_id``.
-        node_id: the node whose state it is.
-        index, term: the last log entry in the state, and the term in which the backup was made.
-        members: the members of the raft group.
-        state: the state of the lease table.
+        made_ms: the state includes every write made before this time, in milliseconds since the Unix epoch, according
+            to the wall clock of ``node_id``.
+        node_id: the node that the state was taken from.
+        index: the index of the last log entry included in the state.
+        term: the Raft term in which the backup was made.
+        members: the addresses of the Raft group's members.
+        state: a snapshot of the lease table.
     """
 
     backup_id: bytes
@@ -70,36 +72,36 @@ def encode(backup: Backup) -> bytes:
 
 
 def decode(data: bytes, name: str) -> Backup:
-    """Decode a backup and verify it. This also loads the state once.
+    """Decode and verify a backup, including a trial load of its state.
 
     Args:
-        name: the backup's name in error messages.
+        name: how error messages refer to the backup.
 
     Raises:
-        BackupDamaged: the data differs from what ``encode`` returned.
-        UsageError: the backup is of a newer release.
+        BackupDamaged: the data is truncated or corrupt, or is not a backup at all.
+        UsageError: the backup was written by a newer release.
     """
     if len(data) < _FRONT.size or data[: len(MAGIC)] != MAGIC:
         what = (
-            "it is empty"
+            "the file is empty"
             if not data
-            else "it does not begin like one"
+            else "the file does not start with a backup header"
             if data[:8] != MAGIC[: len(data)]
-            else "it is cut short"
+            else "the file is truncated"
         )
-        raise BackupDamaged(f"{name} is not a backup: {what}", "Name a file that 'snapshot save' has written")
+        raise BackupDamaged(f"{name} is not a backup: {what}", "pass a file that was written by 'snapshot save'")
     _, version, _, head_bytes, state_bytes = _FRONT.unpack_from(data)
     if version != VERSION:
-        raise _newer(f"{name} has format {version}, this release reads {VERSION}")
+        raise _newer(f"{name} has backup format {version}, but this release reads format {VERSION}")
     expected = _FRONT.size + head_bytes + state_bytes + _DIGEST_BYTES
     if len(data) != expected:
-        raise BackupDamaged(f"{name} is damaged: it has {len(data)} bytes of {expected}", _ANOTHER)
+        raise BackupDamaged(f"{name} is damaged: it has {len(data)} bytes, expected {expected}", _USE_ANOTHER_HINT)
     if hashlib.sha256(memoryview(data)[:-_DIGEST_BYTES]).digest() != data[-_DIGEST_BYTES:]:
-        raise BackupDamaged(f"{name} is damaged: its checksum is wrong", _ANOTHER)
+        raise BackupDamaged(f"{name} is damaged: its checksum does not match", _USE_ANOTHER_HINT)
     try:
         backup_id, made_ms, node_id, index, term, members = _read_head(data[_FRONT.size : _FRONT.size + head_bytes])
     except ValueError as error:
-        raise BackupDamaged(f"{name} is damaged: its head cannot be read ({error})", _ANOTHER) from None
+        raise BackupDamaged(f"{name} is damaged: its header cannot be read ({error})", _USE_ANOTHER_HINT) from None
     state = data[_FRONT.size + head_bytes : -_DIGEST_BYTES]
     found = Backup(backup_id, made_ms, node_id, index, term, tuple(members), state)
     load(found.state, name)
@@ -107,38 +109,46 @@ def decode(data: bytes, name: str) -> Backup:
 
 
 def _read_head(head: bytes) -> list[Any]:
-    """Decode the head. Raises ValueError for fields that ``encode`` never writes, since the checksum does not prove the origin."""
+    """Decode the header, and raise ValueError if a field is invalid.
+
+    The fields need validation because a correct checksum does not prove that tenure wrote the file.
+    """
     fields = unpack(head)
     if type(fields) is not list or tuple(map(type, fields)) != (bytes, int, str, int, int, list):
-        raise ValueError("it has other fields")
+        raise ValueError("the fields have the wrong number or types")
     backup_id, made_ms, node_id, index, term, members = fields
     if len(backup_id) != ID_BYTES or not all(0 <= number <= _NUMBER_MAX for number in (made_ms, index, term)):
         raise ValueError("a field is out of range")
     if not all(type(name) is str and name.isprintable() for name in (node_id, *members)):
-        raise ValueError("a node id is no text")
+        raise ValueError("a node id is not a printable string")
     return fields
 
 
 def load(state: bytes, name: str) -> LeaseTable:
-    """Load a state into a table. Raises UsageError for a newer format level, and BackupDamaged if the state is invalid."""
+    """Load a snapshot into a new lease table.
+
+    Raises:
+        BackupDamaged: the snapshot is invalid.
+        UsageError: the snapshot has a newer format level than this release supports.
+    """
     table = LeaseTable()
     try:
         table.restore(state)
     except ValueError as error:
         raise BackupDamaged(
-            f"{name}: its state cannot be loaded: {error}", "It may be of a newer release: use that one"
+            f"{name}: its state cannot be loaded: {error}", "if a newer release wrote this backup, use that release"
         ) from None
     if table.level > FORMAT_LEVEL:
-        raise _newer(f"{name} has a state of format level {table.level}, this release knows {FORMAT_LEVEL}")
+        raise _newer(f"{name} has format level {table.level}, but this release supports up to level {FORMAT_LEVEL}")
     return table
 
 
 def _newer(text: str) -> UsageError:
-    return UsageError(text, "Use the release that made it, or a newer one")
+    return UsageError(text, "use the release that wrote the backup, or a newer one")
 
 
 def describe(backup: Backup, size: int) -> dict[str, Any]:
-    """Return what people want to know about a backup, with durations in seconds. ``size``: the size of the file, in bytes."""
+    """Summarize a backup for display, with times in seconds. ``size`` is the file size in bytes."""
     table = load(backup.state, "the backup")
     return {
         "backup_id": backup.backup_id.hex(),
@@ -162,14 +172,17 @@ def describe(backup: Backup, size: int) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class NewGroupState:
-    """The state with which every member of a new group begins. The same arguments give the same state on every machine.
+    """The initial state of every member of a restored group.
+
+    It is deterministic, so each machine can compute it separately from the same backup and arguments.
 
     Attributes:
-        cluster_id: the new group's id. It depends on the whole state, so that the group refuses nodes with another one.
-        state: the table without leases, sessions and cluster id.
-        index, term: the log entry that the state replaces.
+        cluster_id: the new group's id. It is a hash over the whole state, so the group rejects any node that was
+            restored from a different backup or with different arguments.
+        state: a snapshot of the lease table, without leases, sessions or cluster id.
+        index, term: the log position that the snapshot covers.
         members: the members' addresses, sorted.
-        wait_ms: the time in which the new group grants nothing.
+        wait_ms: how long the new group waits before it grants leases.
     """
 
     cluster_id: bytes
@@ -181,17 +194,20 @@ class NewGroupState:
 
 
 def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0) -> NewGroupState:
-    """Make the initial state of a new group from a backup.
+    """Build the initial state of a new group from a backup.
 
     Args:
         members: the addresses of all members of the new group.
-        longest_ms: the longest lease time in use since the backup, if the backup does not know it.
+        longest_ms: the longest lease time that was used after the backup was made. It matters only if it exceeds the
+            longest lease time recorded in the backup.
 
     Raises:
         UsageError: ``longest_ms`` is out of range.
     """
     if not 0 <= longest_ms <= LEASE_MAX_MS:
-        raise UsageError(f"the longest lease time {longest_ms} ms is out of range", f"give at most {LEASE_MAX_MS} ms")
+        raise UsageError(
+            f"the longest lease time {longest_ms} ms is out of range", f"pass a value from 0 to {LEASE_MAX_MS} ms"
+        )
     table = load(backup.state, "the backup")
     table.apply(batch_of(pack([int(Op.RESTORE), longest_ms]), table.epoch, 0))
     names = tuple(sorted(members))
@@ -202,9 +218,10 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
     table.apply(batch_of(opening, table.epoch, 0))
     if not restores.read(table).open:
         logger.warning(
-            "backup.restore_not_recorded hint=the records are full, so jobs cannot tell that writes may be lost"
+            "backup.restore_not_recorded hint=record storage is full, so jobs cannot detect that writes may be lost"
         )
-    # The engine's own first entry has index 1 and term 0, and is never compared. The state must come after it.
+    # Every Raft log starts with a placeholder entry (index 1, term 0) that nodes never compare, so the snapshot must be
+    # positioned after it.
     index, term = max(backup.index, 2), max(backup.term, 1)
     return NewGroupState(
         digest.digest()[:ID_BYTES], table.snapshot(), index, term, names, table.grants_from - table.time_ms

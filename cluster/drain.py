@@ -1,11 +1,11 @@
-"""Keeps an embedded node running at close while other processes still need its vote.
+"""Keeps an embedded node running during shutdown while other processes still need it for a quorum.
 
-When all processes of an embedded group are stopped together, the idle ones finish first. If they took the quorum with them, the others
-could neither save the results of their work nor release their leases.
+When all processes of an embedded group are stopped together, the idle ones finish first. If they stopped their nodes
+and broke the quorum, the busy ones could neither save the results of their work nor release their leases.
 
-A closing node announces itself by holding a client connection to each peer, under a client id that the peer can derive. It counts on a
-peer to stay only after that peer has accepted the announcement. So of two nodes that close at the same moment, at least one knows about
-the other, and they cannot both rely on each other for the quorum.
+A closing node announces itself by holding a client connection to each peer, with a client id that the peer can derive.
+It relies on a peer to keep running only after that peer has accepted the announcement. If two nodes close at the same
+moment, at least one of them therefore knows about the other, so they cannot both rely on each other for the quorum.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from tenure.core.errors import CoordinationError
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S: Final = 20.0
-# A worker still writes its history just after it has released its lease.
+# Keep running this long after the last lease is released, because a worker still writes its history then.
 IDLE_S: Final = 0.5
 RETRY_S: Final = 0.2
 
 
 def _announcement_id(hello: Hello) -> bytes:
-    """Return the client id with which this node announces its close. It differs for each start of the node."""
+    """Return the client id that announces this node's shutdown. It is different for each start of the node."""
     return b"closing:" + bytes(hello.boot or b"")
 
 
 class NodeDrain:
-    """See ``shutdown.Drain``. Use it on the node's event loop.
+    """Implements ``shutdown.Drain`` for an embedded node. Use it on the node's event loop.
 
     Args:
         node: returns the node that this process runs, if any.
         stop: stops the node.
-        shared: each node serves several processes, so its close does not mean that all of them have finished.
+        shared: each node serves several processes, so a closing node does not imply that all of them have finished.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class NodeDrain:
         return False
 
     def _reason_to_stop(self, quorum: int, connected: int, working: list[str], now: float) -> str:
-        """``working`` lists the connected peers that are not closing."""
+        """Return why the node may stop now, or an empty string. ``working`` lists connected peers not yet closing."""
         staying = sum(peer in self._announced and self._announced[peer].reason is None for peer in working)
         if staying >= quorum:
             return "quorum_remains"
@@ -108,7 +108,7 @@ class NodeDrain:
         return ""
 
     async def _announce(self, node: Node, peer: str) -> None:
-        """Keep a connection open to the peer, also across its restarts."""
+        """Keep a connection open to the peer, reconnecting if it restarts."""
         hello = Hello("client", node.address, _announcement_id(node.net.own_hello()))
         while True:
             if peer not in self._announced or self._announced[peer].reason is not None:
@@ -123,11 +123,11 @@ class NodeDrain:
             await asyncio.sleep(RETRY_S)
 
     def close(self) -> None:
-        """Stop the node. The announcements end afterwards, so that no peer mistakes it for a node that stays."""
+        """Stop the node, and only then end the announcements, so that no peer counts on this node for its quorum."""
         try:
             self._stop()
         finally:
             for task in self._announcing.values():
                 task.cancel()
             for connection in self._announced.values():
-                connection.close("this node stops")
+                connection.close("this node is stopping")

@@ -1,4 +1,4 @@
-"""A node and its client in one process: ``join``, and ``local`` for a process without a raft group."""
+"""Runs a node and its client in one process: ``join`` for a Raft group, and ``local`` for a standalone process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoService, IoThread
-from tenure.core.runtime.processes import can_meet
+from tenure.core.runtime.processes import can_monitor
 from tenure.core.runtime.waiters import report_blocked_loop
 
 READY_TIMEOUT_S: Final = 30.0
@@ -38,14 +38,16 @@ ELECTIONS: Final = {
     "default": (0.3, 0.6, 0.075),
     "region": (1.0, 2.0, 0.25),
 }
-"""By name: the shortest and the longest election timeout and the heartbeat, in seconds. ``low`` is for a quiet local network, ``region``
-for round trips of about 100 ms."""
+"""The minimum election timeout, maximum election timeout and heartbeat interval of each preset, in seconds.
+
+``low`` suits a quiet local network, and ``region`` suits round trips of about 100 ms.
+"""
 
 R = TypeVar("R")
 
 
 class NodeConnector:
-    """Connects clients to this process's node in memory, and to the other nodes by their sockets."""
+    """Connects a client to this process's node in memory, and to the other nodes over sockets."""
 
     def __init__(self, node: Node, config: NodeConfig) -> None:
         self._node = node
@@ -60,9 +62,9 @@ class NodeConnector:
 
 
 def election(name: str) -> tuple[float, float, float]:
-    """Return the entry of ``ELECTIONS`` with this name. Raises UsageError if there is none."""
+    """Return the timing preset with this name from ``ELECTIONS``. Raises UsageError for an unknown name."""
     if name not in ELECTIONS:
-        raise UsageError(f"election {name!r} is not known", f"choose one of {', '.join(ELECTIONS)}")
+        raise UsageError(f"unknown election preset {name!r}", f"choose one of {', '.join(ELECTIONS)}")
     return ELECTIONS[name]
 
 
@@ -77,19 +79,22 @@ def node_config(
     tls: Tls | None,
     insecure: bool,
     advertise: str | None,
-    rhythm: str,
+    election_preset: str,
     metrics: str | None,
     metrics_names: Iterable[str],
 ) -> NodeConfig:
-    """Check the arguments of ``join``. Raises UsageError."""
+    """Build a ``NodeConfig`` from the arguments of ``join``. Raises UsageError if they are invalid."""
     if not isinstance(peers, Iterable):
-        raise UsageError(f"peers is {type(peers).__name__}", "give the addresses of all nodes, as text or as a list")
+        raise UsageError(
+            f"peers must be a string or a list, not {type(peers).__name__}",
+            "pass the addresses of all nodes, as a comma-separated string or as a list",
+        )
     texts = peers.split(",") if isinstance(peers, str) else list(peers)
     if data_dir is not None and (
         not (isinstance(data_dir, str) or hasattr(data_dir, "__fspath__")) or "\0" in str(data_dir)
     ):
-        raise UsageError(f"data_dir={data_dir!r} is not a path", "give a path, or leave it out")
-    shortest_s, longest_s, heartbeat_s = election(rhythm)
+        raise UsageError(f"data_dir={data_dir!r} is not a path", "pass a string or a pathlib.Path, or omit data_dir")
+    shortest_s, longest_s, heartbeat_s = election(election_preset)
     config = NodeConfig(
         listen=Address.parse(listen, what="listen"),
         peers=tuple(
@@ -110,7 +115,7 @@ def node_config(
         metrics_names=(metrics_names,) if isinstance(metrics_names, str) else tuple(metrics_names),
     )
     config.check()
-    # This process is also a client of the node that leads.
+    # This process also connects to the Raft leader as a client, so it needs the client secret too.
     config.secrets.of_role("client")
     return config
 
@@ -134,61 +139,76 @@ def join(
     ready_timeout: Seconds = READY_TIMEOUT_S,
     drain_timeout: Seconds = DRAIN_TIMEOUT_S,
 ) -> Coordinator:
-    """Become a node of a raft group, in this process. Programs that end should use ``connect``: they would take the majority with them.
+    """Run a node of a Raft group inside this process, and return a coordinator that uses the group.
+
+    Use this only in long-running processes. Short-lived programs should use ``connect``, because the group can lose its
+    majority when a node exits.
 
     Args:
-        listen: the address that this node listens on, for nodes and clients.
-        peers: the addresses of all members, the same list for each. It may contain this node's own address.
-        single: run a raft group of one. Nothing takes over when this process ends, so you must ask for it.
-        data_dir: the directory of the journal, for this node alone. None: ``./tenure-data/<address>``.
-        ephemeral: keep nothing on disk. After each start the node copies everything from the others before it votes.
-        durability: what the journal survives: ``"fsync"`` power cuts, ``"process"`` only kills of the process.
-        node_id: the name that people see for this holder. None: ``hostname:pid``.
-        secret: the secret of all nodes and clients, or a mapping from ``"peer"``, ``"client"`` and ``"admin"`` to one secret each.
-        tls: files for TLS. None: no TLS.
-        insecure: let other machines connect without a secret or TLS.
-        advertise: the address under which the other nodes reach this one, if that is not ``listen``.
-        election: how long the group waits for a silent leader: ``"default"`` (0.3 to 0.6 s), ``"low"`` or ``"region"`` (see ``ELECTIONS``).
-        metrics, metrics_names: an address for Prometheus to scrape, and the names that the page may show with their holders.
-        ready_timeout: seconds to wait for a raft leader, 0 to 1 day. 0 returns at once, so that your program starts although the
-            other members do not run yet. Until they do, verbs raise ``Unavailable``, and latches and schedules wait.
-        drain_timeout: seconds, 0 to 1 day. If the other nodes would lose their quorum without this one, ``close`` keeps it running
-            for at most this long, so that they can finish their work and release their leases.
+        listen: the address on which this node accepts connections from other nodes and from clients.
+        peers: the addresses of all members. Use the same list on every node; it may include this node's own address.
+        single: run a Raft group with only this node. There is no failover when the process exits, so you must opt in
+            explicitly.
+        data_dir: the directory for this node's Raft log and snapshots, which no other node may use. Defaults to
+            ``./tenure-data/<address>``.
+        ephemeral: store nothing on disk. After each start, the node copies the state from the other nodes before it
+            votes.
+        durability: ``"fsync"`` keeps the log safe from power failures. ``"process"`` only protects it from a crash of
+            the process.
+        node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
+        secret: the secret shared by all nodes and clients, or a mapping with a separate secret for each of ``"peer"``,
+            ``"client"`` and ``"admin"``.
+        tls: the certificate files for TLS. By default, TLS is off.
+        insecure: allow other machines to connect although there is neither a secret nor TLS.
+        advertise: the address at which the other nodes reach this node, if it differs from ``listen``.
+        election: how long the group waits for an unresponsive leader before it elects a new one: ``"low"`` (0.15 to 0.3
+            s), ``"default"`` (0.3 to 0.6 s) or ``"region"`` (1 to 2 s).
+        metrics: the address on which to serve Prometheus metrics.
+        metrics_names: the lease names whose holders are included in the metrics.
+        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. Pass 0 to return immediately, so that your
+            program can start before the other members. Until they are running, operations raise ``Unavailable``, and
+            latches and schedules wait.
+        drain_timeout: seconds, from 0 to 1 day. If the other nodes need this one for their quorum, ``close`` keeps it
+            running for up to this long, so that they can finish their work and release their leases.
 
     Returns:
-        A coordinator. Closing it stops the node, too. In a forked child it is a client of this node and its peers.
+        A coordinator. Closing it also stops the node. In a forked child, it acts as a client of this node and its
+        peers.
 
     Raises:
-        UsageError: a bad argument, or an address or directory that cannot be used. Nothing was started.
-        Unavailable: there was no raft leader within ``ready_timeout``, because too few members run.
-        AuthenticationError, ProtocolError: the same, because a member and this node refused each other: different secrets, different peers.
-        CoordinationError: the data directory is damaged, or the node had to stop (a full disk, a removal from the raft group).
+        UsageError: an argument is invalid, or an address or directory cannot be used. Nothing was started.
+        Unavailable: no Raft leader was elected within ``ready_timeout``, because too few members are running.
+        AuthenticationError, ProtocolError: no Raft leader was elected, and this node and a member rejected each other,
+            for example because their secrets or peer lists differ.
+        CoordinationError: the data directory is damaged, or the node had to stop, for example because the disk is full
+            or the node was removed from the Raft group.
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election, metrics, metrics_names
+        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election,
+        metrics, metrics_names,
     )  # fmt: skip
     return _start(config, node_id, limit_s(ready_timeout, "ready_timeout"), limit_s(drain_timeout, "drain_timeout"))
 
 
-def _start(config: NodeConfig, node_id: str | None, patience_s: float, drain_s: float) -> Coordinator:
+def _start(config: NodeConfig, node_id: str | None, ready_timeout_s: float, drain_s: float) -> Coordinator:
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)
     node: Node | None = None
 
     def fatal(why: str) -> None:
-        # ``ready`` raises the reason if the node stops before this variable is set.
+        # If the node fails before ``node`` is assigned, ``ready`` raises the error instead.
         if node is not None:
             io.env.call_soon(node.close)
 
     try:
         node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _end).begin())
-        if patience_s:
-            io.run(node.ready(patience_s))
+        if ready_timeout_s:
+            io.run(node.ready(ready_timeout_s))
         connector = NodeConnector(node, config)
-        drain = NodeDrain(io.env, connector.sockets, drain_s, lambda: node, node.leave)
+        drain = NodeDrain(io.env, connector.sockets, drain_s, lambda: node, node.on_exit)
         client = RaftBackend(connector, node_id=node_id, io=io, at_close=drain.close)
         client.shutdown.drain = drain
-        client.let_others_watch(node.server.table.cluster_id, node.net.boot_key)
+        client.enable_death_detection(node.server.table.cluster_id, node.net.boot_key)
         return Coordinator(client, functools.partial(open_client, connector.sockets, node_id=node_id), node_id)
     except BaseException:
         io.stop()
@@ -196,15 +216,15 @@ def _start(config: NodeConfig, node_id: str | None, patience_s: float, drain_s: 
 
 
 async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], None]) -> None:
-    """Run one node on the running loop until ``stop`` is set. ``ready`` is called when a raft leader is known.
+    """Run a node on the current event loop until ``stop`` is set. ``ready`` is called once a Raft leader is known.
 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.
     """
-    watches = can_meet()
+    watches = can_monitor()
     env = RealEnv(asyncio.get_running_loop())
     node = await Node.start(env, config, lambda why: stop.set())
-    # It reports processes of this machine that die. Until then it has no connection.
+    # This client only reports dead processes on this machine, and does not connect until it has one to report.
     client = Dispatcher(env, NodeConnector(node, config), Hello("client", node.address, env.entropy(16)))
     witness = Witness(env, client)
     witness.register(node.net.boot_key)
@@ -234,11 +254,13 @@ async def _end(node: Node) -> None:
 
 
 LOCAL_ADDRESS = "local"
-_ALONE = ChangeOutcome("refused", "this is one process without a raft group", "join or connect to one")
+_NO_GROUP = ChangeOutcome(
+    "refused", "a local coordinator has no Raft group", "use tenure.join() or tenure.connect() to work with one"
+)
 
 
 class LocalLog:
-    """A ``ports.ReplicatedLog`` without a raft group: it commits each command when it is proposed."""
+    """A ``ports.ReplicatedLog`` without replication. It commits each command as soon as it is proposed."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -282,23 +304,23 @@ class LocalLog:
         }
 
     def node_ended(self, boot_key: bytes) -> None:
-        """There is no other node."""
+        """Do nothing, because there are no other nodes."""
 
     def change_members(self, add: bool, node_id: str, request: bytes, settled: Callable[[ChangeOutcome], None]) -> None:
-        settled(_ALONE)
+        settled(_NO_GROUP)
 
     def transfer_leadership(self, to: str | None, settled: Callable[[ChangeOutcome], None]) -> None:
-        settled(_ALONE)
+        settled(_NO_GROUP)
 
     def close(self) -> None:
         self.is_leader = False
 
 
 class LocalNode:
-    """The node behind ``local``, without network and files. ``node.Node`` is the one with a raft group.
+    """The in-memory node behind ``local``, which uses no network and no files. See ``node.Node`` for a Raft node.
 
     Raises:
-        CoordinationError: tokens cannot begin at the time of the wall clock.
+        CoordinationError: the wall clock is outside the range from which fencing tokens can be derived.
     """
 
     def __init__(self, env: Env) -> None:
@@ -321,7 +343,7 @@ class LocalNode:
 
 
 class LocalConnector:
-    """Connects clients to a ``LocalNode`` on the same loop."""
+    """Connects clients to a ``LocalNode`` on the same event loop."""
 
     def __init__(self, node: LocalNode) -> None:
         self.node = node
@@ -333,9 +355,10 @@ class LocalConnector:
 
 
 def local(*, node_id: str | None = None) -> Coordinator:
-    """Return a coordinator without network and files, for tests and for programs that run as one process.
+    """Return an in-memory coordinator, for tests and for programs that run as a single process.
 
-    Leases work as in a raft group, and it may also revoke them. Each call makes a separate one.
+    It uses no network and no files. Leases behave as they do in a Raft group, and the coordinator is allowed to revoke
+    them. Each call returns an independent coordinator with its own leases.
     """
     io = IoThread("tenure-local", RealEnv)
     try:
@@ -343,7 +366,7 @@ def local(*, node_id: str | None = None) -> Coordinator:
         client = RaftBackend(
             LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close
         )
-        client.end_when_forgotten()
+        client.close_when_unreferenced()
         return Coordinator(client)
     except BaseException:
         io.stop()

@@ -1,4 +1,4 @@
-"""One node of a raft group, put together from storage, network, raft and server."""
+"""Assembles a Raft node from its storage, network, consensus and server components."""
 
 from __future__ import annotations
 
@@ -37,13 +37,14 @@ ANY_HOSTS = ("0.0.0.0", "::", "*")
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """How one node runs. ``embedded.join`` explains the attributes that it has as arguments.
+    """The configuration of a node. See ``embedded.join`` for the attributes that are not described here.
 
     Attributes:
-        also_listen: further addresses, for clients of this machine.
-        election_min_s, election_max_s: a follower asks for votes after a random time between the two without a leader.
-        metrics: where it serves its metrics over HTTP; ``None``: nowhere.
-        metrics_names: names that the metrics may show, each with its holders.
+        also_listen: additional addresses, for clients on this machine.
+        election_min_s, election_max_s: a follower starts an election when it has had no contact with a leader for a
+            random time in this range.
+        metrics: the address on which to serve metrics over HTTP, or None to disable them.
+        metrics_names: the lease names whose holders are included in the metrics.
     """
 
     listen: Address
@@ -65,57 +66,61 @@ class NodeConfig:
 
     @property
     def address(self) -> str:
-        """The node id: the address that the others know."""
+        """The node id, which is the address that the other nodes use to reach this node."""
         return str(self.advertise or self.listen)
 
     def check(self) -> None:
-        """Raise UsageError for values that contradict each other."""
+        """Raise UsageError if the settings are invalid or contradict each other."""
         others = [peer for peer in self.peers if peer != self.address]
         if not others and not self.single:
             raise UsageError(
                 f"node {self.listen} has no peers",
-                "give the addresses of the other nodes, or ask for a raft group of one (--single, or single=True)",
+                "pass the addresses of the other nodes, or run a single-node group (--single, or single=True)",
             )
         written: dict[str, str] = {}
         for address in (self.address, *self.peers):
             if (first := written.setdefault(address.replace("localhost:", "127.0.0.1:"), address)) != address:
                 raise UsageError(
-                    f"{first} and {address} are the same node", "write one of the two, and the same on every node"
+                    f"{first} and {address} are the same node", "use only one of the two forms, on every node"
                 )
         if self.single and others:
-            raise UsageError("single and peers exclude each other", "leave out --single, or --peers")
+            raise UsageError("single and peers cannot be used together", "remove either --single or --peers")
         if len(self.peers) > PEERS_MAX:
-            raise UsageError(f"{len(self.peers)} peers are more than {PEERS_MAX}", "a raft group of 3 or 5 is enough")
+            raise UsageError(
+                f"got {len(self.peers)} peers, but the limit is {PEERS_MAX}", "a Raft group of 3 or 5 nodes is enough"
+            )
         shown = self.advertise or self.listen
         if not shown.is_unix and shown.port == 0:
-            raise UsageError(f"{shown}: port 0 cannot be advertised to others", "choose a port")
+            raise UsageError(f"{shown}: port 0 cannot be advertised to other nodes", "choose a fixed port")
         if shown.host in ANY_HOSTS:
-            text = f"{shown} means every address of this machine, and nobody can dial that"
             raise UsageError(
-                text, "give the address under which the others reach this node (advertise= or --advertise)"
+                f"{shown} is a wildcard address, which other nodes cannot connect to",
+                "pass the address at which they can reach this node (advertise= or --advertise)",
             )
         if self.durability not in DURABILITIES:
-            raise UsageError(f"durability {self.durability!r} is not known", "choose fsync or process")
+            raise UsageError(f"unknown durability {self.durability!r}", "choose fsync or process")
         if self.ephemeral and self.data_dir is not None:
-            raise UsageError("ephemeral and a data directory exclude each other", "leave one of them out")
+            raise UsageError("ephemeral and a data directory cannot be used together", "remove one of the two options")
         if not 0 < self.heartbeat_s * 3 < self.election_min_s < self.election_max_s:
             raise UsageError(
-                f"election timeout {self.election_min_s}-{self.election_max_s} s does not fit a heartbeat of {self.heartbeat_s} s",
-                "the shortest must be more than three heartbeats, and less than the longest",
+                f"election timeout {self.election_min_s}-{self.election_max_s} s is not valid for a heartbeat of "
+                f"{self.heartbeat_s} s",
+                "the minimum timeout must be longer than three heartbeats, and shorter than the maximum",
             )
         for name in self.metrics_names:
             if not isinstance(name, str) or not is_valid_name(name.encode("utf-8", "replace")):
                 raise UsageError(
-                    f"metrics_names has {name!r}, which is not a valid name", "give the names as they are acquired"
+                    f"metrics_names contains {name!r}, which is not a valid name",
+                    "pass the same lease names that you pass to acquire",
                 )
         self.secrets.of_role("peer")
         check_exposure((self.listen, *self.also_listen), self.secrets, self.tls, self.insecure)
 
 
 class Node:
-    """A running node. ``Node.start`` makes it, on the loop of its env.
+    """A running node. Create it with ``Node.start``, on the event loop of its ``Env``.
 
-    ``failure``: why the node had to stop, or None.
+    ``failure`` is the error that forced the node to stop, or None.
     """
 
     def __init__(
@@ -180,12 +185,13 @@ class Node:
 
     @classmethod
     async def start(cls, env: Env, config: NodeConfig, fatal: Callable[[str], None]) -> Node:
-        """Open the data directory and the sockets, and join the raft group.
+        """Open the data directory and the sockets, and join the Raft group.
 
-        ``fatal`` is called with the reason if the node has to stop later: a damaged or full disk, a newer format, its removal.
+        ``fatal`` is called with the reason if the node has to stop later: because its disk is damaged or full, because
+        the group uses a newer format, or because it was removed from the group.
 
         Raises:
-            UsageError: the configuration is wrong, or an address, directory or TLS file cannot be used.
+            UsageError: the configuration is invalid, or an address, directory or TLS file cannot be used.
             CoordinationError: the data is damaged. The message names the file.
         """
         config.check()
@@ -204,15 +210,16 @@ class Node:
             raise
         node.raft.start()
         if not storage.meta.joined and not config.single:
-            logger.info("node.waits node=%s for=%s until they answer", node.address, ",".join(node.others))
+            logger.info("node.waits node=%s for=%s until they respond", node.address, ",".join(node.others))
         return node
 
     async def ready(self, timeout_s: float) -> None:
-        """Wait until a raft leader is known.
+        """Wait until a Raft leader is known.
 
         Raises:
-            Unavailable: none within ``timeout_s``. The message names the peers that were not reached.
-            AuthenticationError, ProtocolError: none within ``timeout_s``, and a peer and this node refused each other.
+            Unavailable: there was no leader within ``timeout_s``. The message lists the unreachable peers.
+            AuthenticationError, ProtocolError: there was no leader within ``timeout_s``, and the handshake with a peer
+                was rejected.
             CoordinationError: the node had to stop.
         """
         until = self._env.clock() + timeout_s
@@ -228,25 +235,28 @@ class Node:
             await asyncio.sleep(READY_POLL_S)
 
     def _no_leader(self, timeout_s: float) -> CoordinationError:
-        text = f"node {self.address} found no raft leader within {timeout_s:g} s"
+        text = f"node {self.address} found no Raft leader within {timeout_s:g} s"
         refusals = self.net.refusals()
         missing = [peer for peer in self.others if peer not in refusals and peer not in self.net.connected()]
         if missing:
-            text += f"; not reached: {', '.join(missing)}"
+            text += f"; unreachable: {', '.join(missing)}"
         if refusals:
             reasons = dict.fromkeys(refused.detail for refused in refusals.values())
             first = next(iter(refusals.values()))
             return type(first)(f"{text}; {'; '.join(reasons)}", first.hint)
-        # A majority is enough only for a group that has been formed.
+        # A majority is enough only once the group has formed. Forming it requires every node.
         enough = (
             "a majority of the nodes"
             if self._storage.meta.joined
-            else "all nodes, since a raft group forms when all answer"
+            else "all nodes, because a new Raft group forms only when all of them are running"
         )
         return Unavailable(text, f"start {enough}, and check the addresses in peers")
 
     async def open_client(self, hello: Hello) -> tuple[Connection, Welcome]:
-        """Connect a client of this process, without a socket. Raises ConnectionRefusedError if the node had to stop."""
+        """Open an in-memory connection for a client in this process.
+
+        Raises ConnectionRefusedError if the node has failed.
+        """
         if self.failure is not None:
             raise ConnectionRefusedError(self.failure.detail)
         ours, theirs = memory_pair(self._env, hello)
@@ -261,20 +271,23 @@ class Node:
             if member["role"] in ("leader", "follower", "candidate")
         }
 
-    def leave(self) -> None:
-        """Close the node of a program that ends. Warn if the other members have no majority without it."""
+    def on_exit(self) -> None:
+        """Close the node when its program exits, and log a warning if the group loses its majority as a result."""
         if not self._closed:
             members = self.voters()
             left = sum(members.values()) - 1
             if 0 < left == len(members) // 2:
-                hint = "nothing is granted until a node is back; programs that end should use connect, not join"
+                hint = (
+                    "no leases can be granted until a node comes back; "
+                    "short-lived programs should use connect instead of join"
+                )
                 logger.warning(
                     "node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
                 )
         self.close()
 
     def close(self) -> None:
-        """Leave the raft group's work and notify clients. Leases stay."""
+        """Stop the node and notify its clients. Existing leases remain valid."""
         if self._closed:
             return
         self._closed = True
@@ -285,14 +298,14 @@ class Node:
         self._storage.close()
 
     def metrics(self) -> str:
-        """The metrics of this node, in Prometheus's text format."""
-        # A disk that hangs must not stop the node. So this is the free space at the last call.
+        """Return this node's metrics in the Prometheus text format."""
+        # Measure free space in the background and report the previous value, so that a hung disk cannot block the node.
         self._env.on_disk_thread(self._measure_disk, lambda error: None)
         status = {**self.server.status(), "disk_free_bytes": self._disk_free}
         return metrics.text(status, self._holders.read(), self._env.wall())
 
     def has_caught_up(self) -> bool:
-        """Whether this node counts in its raft group, and has once had everything that was committed since it started."""
+        """Return whether this node is a member of its group and has caught up with the log since it started."""
         status = self.raft.status()
         return bool(status["member"] and status["abreast"])
 

@@ -1,6 +1,7 @@
-"""Data directories for a new raft group that begins with an earlier state: from a backup, or from a surviving node.
+"""Creates the data directories of a new Raft group from a backup, or from the data of a surviving node.
 
-The group forms when all its nodes run, like every new one. Its id depends on the state, so that only nodes with the same state form it.
+Like any new group, it forms once all its nodes are running. Its cluster id is derived from the state, so only nodes
+with identical state can form it.
 """
 
 from __future__ import annotations
@@ -22,16 +23,17 @@ from tenure.core.errors import CoordinationError, UsageError
 
 
 def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
-    """Make the data directory of a member of the new group. You may copy it until a node has started with it.
+    """Create the data directory for a member of the new group. It can be copied until a node has started on it.
 
     Raises:
         UsageError: the directory is not empty, is in use, or cannot be used. Nothing was changed.
-        CoordinationError: the disk failed or is full. Remove what was written.
+        CoordinationError: the disk failed or is full. The partly written directory must be deleted by hand.
     """
     data = encode_snapshot(new.index, new.term, new.members, new.state)[:]
     if len(data) > SNAPSHOT_MAX_BYTES:
         raise UsageError(
-            f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES", "It cannot be sent to other nodes"
+            f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES",
+            "a state this large cannot be sent to other nodes; use a smaller backup",
         )
     state = PersistentState(
         term=new.term,
@@ -43,12 +45,13 @@ def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """The data of a surviving node.
+    """The data read from a surviving node.
 
     Attributes:
-        backup: the state after the whole log, and the members that this node knew.
-        last_term: the term of the last entry. The survivor with the greatest (``last_term``, index) has the most.
-        covered: a majority had the log up to this index. Later entries may never have been acknowledged.
+        backup: the state after applying the node's whole log, and the members that the node knew of.
+        last_term: the term of the last log entry. The survivor with the highest (``last_term``, index) has the most
+            recent data.
+        covered: the log is known to be committed up to this index. Later entries may never have been acknowledged.
     """
 
     backup: Backup
@@ -57,12 +60,12 @@ class Survivor:
 
 
 def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
-    """Read the data directory of a stopped node, without changing it.
+    """Read the data directory of a stopped node, without modifying it.
 
     Raises:
-        UsageError: no node of a raft group has used the directory.
+        UsageError: the directory has never been used by a member of a Raft group.
         StorageDamaged: a file is damaged.
-        CoordinationError: the disk failed, or the log is of a newer release.
+        CoordinationError: the disk failed, or the log was written by a newer release.
     """
     remains = read_directory(disk, directory)
     table, members, covered = _begin_state(remains, directory)
@@ -74,7 +77,8 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
             else:
                 _apply(table, command, directory)
             last, last_term = index, term
-    # The node may have been stopped or cut off long before this recovery.
+    # Date the backup by its last write, because the node may have been stopped or partitioned long before this
+    # recovery.
     made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
     backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, remains.state.term, members, table.snapshot())
     return Survivor(backup, last_term, covered)
@@ -99,18 +103,19 @@ def _read_members(index: int, command: bytes, directory: str) -> tuple[str, ...]
         return decode_member_list(index, command).names
     except ValueError as error:
         raise CoordinationError(
-            f"the log in {directory!r}: {error}", "Use the release that the node ran, or a newer one"
+            f"cannot read the log in {directory!r}: {error}", "use the release that the node ran, or a newer one"
         ) from None
 
 
 def _apply(table: LeaseTable, command: bytes, directory: str) -> None:
-    # The engine's own entries have one byte. An entry that a snapshot replaced has none.
+    # Skip Raft's internal entries, which have one byte, and entries replaced by a snapshot, which are empty.
     if len(command) < 2:
         return
     level = max(header_of(command)[0], table.level)
     if level > FORMAT_LEVEL:
         raise CoordinationError(
-            f"the log in {directory!r} has batches of format level {level}, this release knows {FORMAT_LEVEL}",
-            "Use the release that the node ran, or a newer one",
+            f"the log in {directory!r} has entries of format level {level}, "
+            f"but this release supports up to level {FORMAT_LEVEL}",
+            "use the release that the node ran, or a newer one",
         )
     table.apply(command)

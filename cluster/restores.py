@@ -1,7 +1,8 @@
-"""The record in which a Raft group lists the restores that its state has been through.
+"""Maintains the record that lists each time a Raft group's state was restored from a backup.
 
-A restore adds an entry that is still open, because the new group has not formed yet. Its first leader closes the entry before it
-serves anybody. The version of that write is the first number of the new group, so it becomes the entry's ``first_version``.
+A restore adds an open entry, whose end time is not known because the new group has not formed yet. The group's first
+leader closes the entry before it serves any client. That write gets the first version that the new group issues, which
+becomes the entry's ``first_version``.
 """
 
 from __future__ import annotations
@@ -18,15 +19,19 @@ from tenure.core.backend import Loss, with_loss
 KEY: Final = b"tenure/restores"
 _VALUE_BYTES: Final = 1280
 FORMING_S: Final = 5
-"""Cluster time may have run for this long when the first leader begins to form the group, which then takes one more commit."""
+"""The most seconds of cluster time that may have passed when the first leader starts to form the group.
+
+Forming then takes one more commit.
+"""
 
 
 class Restores(NamedTuple):
-    """The contents of the record.
+    """The contents of the restores record.
 
     Attributes:
-        losses: oldest first. The last one has ``until`` 0 while it is open.
-        formed_ms: the cluster time at which the present group was formed.
+        losses: the periods whose writes may have been lost, oldest first. While the last entry is open, its ``until``
+            is 0.
+        formed_ms: the cluster time at which the current group was formed.
     """
 
     losses: tuple[Loss, ...] = ()
@@ -38,7 +43,7 @@ class Restores(NamedTuple):
 
 
 def read(table: LeaseTable) -> Restores:
-    """A value that a client has overwritten with something else counts as empty, because it must not stop a node."""
+    """Read the restores record. An invalid value counts as empty, so that a client's write cannot stop a node."""
     if (record := table.record(KEY)) is None:
         return Restores()
     _, version, _, value = record
@@ -51,7 +56,7 @@ def read(table: LeaseTable) -> Restores:
 
 
 def opening(table: LeaseTable, since: float, write_id: bytes) -> bytes:
-    """Return the operation that adds an open entry for a backup which has all writes from before ``since``."""
+    """Return the operation that adds an open entry, for a backup that includes all writes made before ``since``."""
     found = read(table)
     earlier = found.losses
     if found.open:
@@ -62,12 +67,15 @@ def opening(table: LeaseTable, since: float, write_id: bytes) -> bytes:
 def closing(found: Restores, wall_s: float, write_id: bytes) -> bytes:
     """Return the operation that closes the open entry."""
     *earlier, last = found.losses
-    # The value must not grow, because the records may be full.
+    # The value must not grow, because record storage may be full.
     return _put((*earlier, Loss(min(last.since, wall_s), wall_s, 0)), found.formed_ms, write_id)
 
 
 def last_write_ms(table: LeaseTable) -> int:
-    """Estimate the wall-clock time of a state's last write. Cluster time stops while a group is down, which makes the result earlier."""
+    """Estimate the wall-clock time of the table's last write, in milliseconds since the Unix epoch.
+
+    The estimate errs on the early side, because cluster time stops while a group is down.
+    """
     found = read(table)
     if found.open:
         return int(found.losses[-1].since * 1000)

@@ -1,8 +1,9 @@
-"""One node for all processes of a machine: ``join_or_connect``.
+"""Implements ``join_or_connect``, which shares one node among all processes on a machine.
 
-Every process tries to lock the same file. The one that succeeds runs the node, which also listens on the Unix socket beside that file.
-The others are its clients. When the process ends, the system releases the lock, and another process starts the node again with the same
-data directory. The raft group sees one node that restarted.
+Every process tries to lock the same file. The process that gets the lock runs the node, which also listens on a Unix
+socket next to that file, and the other processes connect as clients. When that process exits, the system releases the
+lock and another process starts the node with the same data directory. To the Raft group, this looks like a restart of
+one node.
 """
 
 from __future__ import annotations
@@ -40,10 +41,11 @@ logger = logging.getLogger(__name__)
 
 LOCK_SUFFIX: Final = ".lock"
 TRY_EVERY_S: Final = 0.1
-# How often the node's process looks after its lock file. Tools that clean directories remove it.
+# How often the node's process checks that its lock file still exists, because temp directory cleaners may delete it.
 KEEP_EVERY_S: Final = 0.25
-# The lock may be free while the data directory is still in use: by a process that is ending, or by a node whose lock file was removed.
-PATIENCE_S: Final = 2.0
+# How long to keep trying to start the node after getting the lock. The data directory may still be in use by an exiting
+# process, or by a node whose lock file was deleted.
+START_RETRY_FOR_S: Final = 2.0
 RETRY_S: Final = 0.05
 AFTER_FAILURE_S: Final = 2.0
 AFTER_FAILURE_MAX_S: Final = 30.0
@@ -51,9 +53,9 @@ STATUS_TIMEOUT_S: Final = 1.0
 
 
 class SharedNode:
-    """This process's part in the machine's node: it runs the node if it has the lock, and connects clients to it in any case.
+    """Runs the machine's node while this process holds the lock, and connects the client to it wherever it runs.
 
-    A ``Connector`` of the client, used on the I/O thread's loop.
+    This implements the client's ``Connector``, and is used on the I/O thread's event loop.
     """
 
     def __init__(self, env: Env, config: NodeConfig, socket: Address, drain_s: float) -> None:
@@ -81,20 +83,20 @@ class SharedNode:
         return await self._sockets.open(env, str(self._socket), hello)
 
     def register_with(self, witness: Witness | None) -> None:
-        """Let the other processes report the end of the node, whenever this process runs it."""
+        """Register the node with ``witness`` whenever this process runs it, so that others can report its death."""
         self._witness = witness
         if witness is not None and self._node is not None:
             witness.register(self._node.net.boot_key)
 
     async def settle(self) -> None:
-        """Wait until this process runs the node, or knows that another one does. Raises the error that keeps it from running it."""
+        """Wait until this process or another one runs the node. Raises the error if starting it here fails."""
         await asyncio.shield(self._settled)
 
     async def ready(self, coordinator: Coordinator, limit_s: float) -> None:
-        """Wait until a raft leader is known.
+        """Wait until a Raft leader is known.
 
         Raises:
-            Unavailable: none within ``limit_s``.
+            Unavailable: there was no leader within ``limit_s``.
             CoordinationError: the node runs in this process and had to stop.
         """
         until = self._env.clock() + limit_s
@@ -112,7 +114,7 @@ class SharedNode:
                     raise
             if left <= 0:
                 raise Unavailable(
-                    f"the node behind {self._socket} found no raft leader within {limit_s:g} s",
+                    f"the node at {self._socket} found no Raft leader within {limit_s:g} s",
                     "start a majority of the nodes, and check the addresses in peers",
                 )
             await asyncio.sleep(RETRY_S)
@@ -130,7 +132,7 @@ class SharedNode:
             await self._node.net.wait_closed()
 
     async def _run(self) -> None:
-        """Try for the lock again and again. Run the node while this process has it."""
+        """Keep trying to get the lock, and run the node while this process holds it."""
         try:
             while True:
                 try:
@@ -139,7 +141,7 @@ class SharedNode:
                     if not self._settled.done():
                         self._settled.set_exception(error)
                         return
-                    # Files or memory may be short for a moment only.
+                    # Keep retrying, because the cause may be a temporary shortage of file descriptors or memory.
                     known = isinstance(error, CoordinationError)
                     logger.error(
                         "shared_node.takeover_failed node=%s reason=%s", self._config.address, error, exc_info=not known
@@ -151,7 +153,7 @@ class SharedNode:
             self._unlock()
 
     async def _try(self) -> float:
-        """Run the node, if this process gets the lock. Returns the seconds to wait before the next try."""
+        """Run the node if this process gets the lock. Returns the seconds to wait before the next attempt."""
         if not self._take_lock():
             self._blocked_since = None
             self._settle()
@@ -162,7 +164,7 @@ class SharedNode:
         except CoordinationError:
             now = self._env.clock()
             self._blocked_since = self._blocked_since or now
-            if now - self._blocked_since < PATIENCE_S:
+            if now - self._blocked_since < START_RETRY_FOR_S:
                 return RETRY_S
             self._blocked_since = None
             raise
@@ -179,7 +181,7 @@ class SharedNode:
             node.close()
         self._node, self._failure = None, node.failure
         await node.net.wait_closed()
-        # Another process may have more luck.
+        # The node failed. Back off so that another process can take over, with a reset delay if it ran for a long time.
         if self._env.clock() - started > AFTER_FAILURE_MAX_S:
             self._after_failure_s = AFTER_FAILURE_S
         return self._back_off()
@@ -197,13 +199,16 @@ class SharedNode:
         except OSError as error:
             raise UsageError(
                 f"the lock file {path} cannot be used: {error.strerror or error}",
-                "let all processes run as one user, and give a socket_path in a directory that it may write to",
+                "run all processes as the same user, and put socket_path in a directory that this user can write to",
             ) from error
         self._lock.write_note(f"{process_id()}\n")
         return True
 
     def _keep_lock(self) -> None:
-        """Create and lock the file again if it was removed. Until then other processes try in vain to start the node."""
+        """Recreate and lock the lock file if it was deleted.
+
+        Until then, other processes can get the lock but fail to start the node, because its data directory is in use.
+        """
         old = self._lock
         if old is not None and not old.in_place:
             with contextlib.suppress(UsageError):
@@ -226,7 +231,7 @@ def _socket_address(path: object) -> Address:
     address = Address.parse(text if text.startswith("unix:") else f"unix:{text}", what="socket_path")
     if not address.path.startswith("/"):
         raise UsageError(
-            f"socket_path {text!r} is not absolute", "every process must mean the same file: begin it with /"
+            f"socket_path {text!r} is not absolute", "pass an absolute path, so that all processes use the same file"
         )
     return address
 
@@ -252,29 +257,32 @@ def join_or_connect(
     ready_timeout: Seconds = READY_TIMEOUT_S,
     drain_timeout: Seconds = DRAIN_TIMEOUT_S,
 ) -> Coordinator:
-    """Run one node of a raft group for all processes of this machine, such as the workers of a prefork server.
+    """Share one Raft node among all processes on this machine, such as the workers of a prefork server.
 
-    Call this in each process with the same arguments. A forked child takes part by itself, on first use. One process runs the node, and
-    the others connect to it over a Unix socket. When that process ends, another one starts the node again with the same data directory,
-    within about a second. Coordinators, leases and sessions of the other processes go on.
+    Call this in each process with the same arguments. A forked child joins automatically when it first uses the
+    coordinator. One process runs the node, and the others connect to it over a Unix socket. When that process exits,
+    another one restarts the node with the same data directory within about a second. The coordinators, leases and
+    sessions of the other processes remain valid.
 
     Args:
-        socket_path: absolute path of the Unix socket, as text or ``pathlib.Path``. Its directory must exist. A lock file beside the socket
-            holds the id of the node's process. Without a ``secret``, everybody who may write to the directory may connect.
-        timeout: seconds, 0.001 to 1 day: the coordinator's default.
-        ready_timeout: seconds to wait for a raft leader, 0 to 1 day; 0 returns at once, as for ``join``.
+        socket_path: the absolute path of the Unix socket, as a string or ``pathlib.Path``. Its directory must exist. A
+            lock file next to the socket contains the process id of the node. Without a ``secret``, any user with write
+            access to the directory can connect.
+        timeout: the coordinator's default timeout in seconds, from 0.001 to 1 day.
+        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. As with ``join``, 0 returns immediately.
 
-    The other arguments are those of ``join``. Do not combine ``ephemeral`` with ``single``: the leases are lost when the node's process
-    ends, and the next node grants names that other processes still hold.
+    The other arguments are the same as for ``join``. Do not combine ``ephemeral`` with ``single``: all leases would be
+    lost when the node's process exits, and the next node would grant leases that other processes still hold.
 
     Returns:
-        A coordinator. If the node runs in this process, closing the coordinator stops it, and another process takes over.
+        A coordinator. If the node runs in this process, closing the coordinator stops it, and another process takes
+        over.
 
     Raises:
-        UsageError: a bad argument, an address, directory or lock file that cannot be used. Nothing was started.
-        Unavailable: no raft leader within ``ready_timeout``.
-        CoordinationError: the data directory is damaged, or the node runs in this process and had to stop (a full disk, a removal from the
-            raft group). The message gives the reason.
+        UsageError: an argument is invalid, or an address, directory or lock file cannot be used. Nothing was started.
+        Unavailable: there was no Raft leader within ``ready_timeout``.
+        CoordinationError: the data directory is damaged, or the node runs in this process and had to stop, for example
+            because the disk is full or the node was removed from the Raft group. The message gives the reason.
     """
     config = node_config(
         listen,
@@ -292,15 +300,15 @@ def join_or_connect(
         metrics_names,
     )
     socket = _socket_address(socket_path)
-    patience_s = limit_s(ready_timeout, "ready_timeout")
+    ready_timeout_s = limit_s(ready_timeout, "ready_timeout")
     drain_s = limit_s(drain_timeout, "drain_timeout")
     report_blocked_loop()
-    take_part = functools.partial(_take_part, config, socket, timeout, node_id, drain_s)
-    return Coordinator(take_part(patience_s), functools.partial(take_part, 0.0), node_id)
+    open_backend = functools.partial(_open_backend, config, socket, timeout, node_id, drain_s)
+    return Coordinator(open_backend(ready_timeout_s), functools.partial(open_backend, 0.0), node_id)
 
 
-def _take_part(
-    config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, drain_s: float, patience_s: float
+def _open_backend(
+    config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, drain_s: float, ready_timeout_s: float
 ) -> RaftBackend:
     io = IoThread("tenure-node", RealEnv)
 
@@ -308,16 +316,16 @@ def _take_part(
         return SharedNode(io.env, config, socket, drain_s)
 
     try:
-        seat = io.run(IoService(io, take, _end).begin())
-        io.run(seat.settle())
-        client = RaftBackend(seat, timeout=timeout, node_id=node_id, io=io, at_close=seat.drain.close)
-        client.shutdown.drain = seat.drain
-        client.let_others_watch()
-        io.env.call_from_thread(seat.register_with, client.witness)
+        shared = io.run(IoService(io, take, _end).begin())
+        io.run(shared.settle())
+        client = RaftBackend(shared, timeout=timeout, node_id=node_id, io=io, at_close=shared.drain.close)
+        client.shutdown.drain = shared.drain
+        client.enable_death_detection()
+        io.env.call_from_thread(shared.register_with, client.witness)
         with contextlib.ExitStack() as undo:
             undo.callback(client.close, 0.0)
-            if patience_s:
-                io.run(seat.ready(Coordinator(client), patience_s))
+            if ready_timeout_s:
+                io.run(shared.ready(Coordinator(client), ready_timeout_s))
             undo.pop_all()
         return client
     except BaseException:
@@ -325,6 +333,6 @@ def _take_part(
         raise
 
 
-async def _end(seat: SharedNode) -> None:
-    seat.close()
-    await seat.wait_closed()
+async def _end(shared: SharedNode) -> None:
+    shared.close()
+    await shared.wait_closed()

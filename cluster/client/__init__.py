@@ -1,4 +1,5 @@
-"""The raft client: the backend that asks the raft leader.
+"""The Raft client: the backend that sends each operation to the Raft leader.
 
-Knows: the protocol, connections, this process's clock. Must not know: Raft, the storage, the server, electors.
+It depends only on the wire protocol, the network layer and this process's clock. It must not import the consensus,
+storage or server code, or the electors.
 """

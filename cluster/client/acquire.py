@@ -1,8 +1,8 @@
-"""One acquisition: sent until it is settled or its time is over, and undone when nobody wants it any more.
+"""Acquires leases: retries the request until it completes or times out, and undoes it if the caller gives up.
 
-An acquisition keeps one id for as long as a grant under that id may be of use. When its caller gives up, the request stays here as an
-orphan until it certainly holds nothing: it waits for the reply to a frame in flight, cancels a wait, and abandons whatever may have
-been granted.
+An acquisition uses the same id for all its retries, so a repeated request gets the same lease. When the caller gives
+up, the request lives on as an orphan until it is certain to hold no lease: it waits for any reply in flight, leaves the
+wait queue, and abandons any lease that may have been granted.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest, renew_alone
+from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest, renew_without_session
 from tenure.cluster.client.link.dispatcher import ASK_TIMEOUT_MIN_S
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.renewal import Session, Sessions
@@ -25,8 +25,9 @@ from tenure.core.errors import CoordinationError, LossReason, closing_error
 from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline
 from tenure.core.runtime.waiters import TaskWaiter
 
-# A grant counts from the last frame that the raft leader had read, maybe a ping of a second ago. If that cost more than this share of the
-# lease, the client checks the lease for its true deadline before handing it out.
+# A lease's deadline is counted from the last frame that the Raft leader had read when it granted the lease, which may
+# be a ping sent a second earlier. If this uses up more than the following fraction of the lease time, the client
+# fetches the actual deadline before it returns the lease.
 STALE_SHARE: Final = 0.2
 CONFIRMATIONS_MAX: Final = 3
 CONFIRM_LEAST_S: Final = 1.0
@@ -41,17 +42,17 @@ class Phase(IntEnum):
 
 
 class AcquireRequest(Request):
-    """See the module. ``begin`` and ``give_up`` run on the I/O thread."""
+    """One call of ``acquire`` or ``acquire_all``. ``begin`` and ``give_up`` run on the I/O thread."""
 
     phase = Phase.WAITING
     session: Session | None = None
     limit = 0.0
     _wait_until = 0.0
-    _in_line = False
+    _queued = False
     _confirmations = 0
     _unconfirmed = 0
     _revoked = 0
-    _owed = False
+    _needs_check = False
     _previous = ""
     _leases: Sequence[LeaseState] = ()
 
@@ -63,11 +64,15 @@ class AcquireRequest(Request):
         self._many = many
         self.spec = spec
         self._acq_id = self._new_id()
-        # A lease cannot run out while other leases keep its session alive.
+        # A lease with free_early=False is renewed separately. In a shared session it would not expire for as long as
+        # other leases keep that session alive.
         self._in_session = spec.auto_extend and spec.free_early
 
     def _new_id(self) -> bytes:
-        """The report of a dead client ends the leases whose ids name that client."""
+        """Return a new acquisition id, which identifies this client only if the lease may be freed early.
+
+        When a client is reported dead, the Raft leader frees the leases whose ids identify that client.
+        """
         return self._dispatcher.new_id(anonymous=not self.spec.free_early)
 
     def begin(self) -> None:
@@ -97,10 +102,11 @@ class AcquireRequest(Request):
         return self._dispatcher.ask(self, self._set_limit())
 
     def settles(self, reply: Reply) -> bool:
-        # Until its caller has the lease, an interrupt must give it back.
+        # Treat a grant as unknown until the caller has the lease, so that an interrupt releases it.
         self.unknown = reply[0] == Status.OK
         expected = self.unknown or (reply[0] == Status.HELD and not self.spec.wait_ms)
-        # A client that closes waits for its holders. After that it does not look for new ones.
+        # A closing client checks for lease holders only once, so a grant that arrives later must go through the I/O
+        # thread.
         return expected and not self._dispatcher.closing
 
     def taken_over(self) -> None:
@@ -108,10 +114,13 @@ class AcquireRequest(Request):
         if self._dispatcher.closing:
             self.close()
         elif self.session is not None and self.spec.wait_ms:
-            self.session.stand_in_line(self)
+            self.session.add_waiter(self)
 
-    def _go_on(self, step: Callable[[], None]) -> None:
-        """On the I/O thread, after a grant that cannot be handed over yet. A caller's thread may have read it."""
+    def _continue_on_io_thread(self, step: Callable[[], None]) -> None:
+        """Run ``step`` on the I/O thread, after a grant that cannot be returned to the caller yet.
+
+        The calling thread may have read the grant itself, so the I/O thread first takes over the request.
+        """
         self.taken_over()
         if self.phase is Phase.WAITING:
             step()
@@ -123,11 +132,11 @@ class AcquireRequest(Request):
             self._dispatcher.submit(self, self.limit)
 
     def joined(self, session: Session) -> None:
-        """The session of the lease is open."""
+        """Submit the request now that its session is open."""
         self.session = session
         session.asking.add(self)
         if self.spec.wait_ms:
-            session.stand_in_line(self)
+            session.add_waiter(self)
         self._dispatcher.submit(self, self.limit)
 
     @property
@@ -146,9 +155,11 @@ class AcquireRequest(Request):
         what: Any = list(spec.names) if self._many else spec.names[0]
         op = (Op.ACQUIRE_ALL if self._many else Op.ACQUIRE, self._acq_id, what, spec.lease_ms, spec.max_leaders,
               spec.min_ms, session, spec.node_id, spec.metadata)  # fmt: skip
-        # The first attempt does not wait: most names are free, and the raft leader is quickest with a plain acquisition.
-        left_ms = math.ceil((self._wait_until - now) * 1000) if self._in_line or (self._many and spec.wait_ms) else 0
-        # A wait may run out while no node can be reached. It is still sent once more, because it may have been granted before.
+        # The first attempt does not join the wait queue, because most locks are free and the Raft leader handles a
+        # plain acquisition fastest.
+        left_ms = math.ceil((self._wait_until - now) * 1000) if self._queued or (self._many and spec.wait_ms) else 0
+        # The wait may time out while no node is reachable. The request is then sent once more without waiting, because
+        # an earlier attempt may have been granted.
         self.waits = left_ms > 0
         return (int(Op.WAIT), left_ms, op) if self.waits else op
 
@@ -166,21 +177,23 @@ class AcquireRequest(Request):
                 self._previous = previous_lease(reply)
             self._granted(replies.grants(reply, len(self.spec.names), many=self._many), base)
         elif self.phase is Phase.ORPHAN:
-            # A refusal proves that one name is not held. A cancelled wait proves nothing about earlier frames.
+            # A rejection proves only that one of the names is not held, and a cancelled wait proves nothing about
+            # earlier attempts.
             if self.unknown and (self._many or status in (Status.CANCELLED, Status.SESSION_ENDED, Status.BAD_REQUEST)):
                 self._abandon()
         elif status == Status.SESSION_ENDED and self.session is not None:
             ended, self.session = self.session, None
-            ended.step_out(self)
+            ended.remove_acquisition(self)
             ended.end(LossReason.SESSION_ENDED)
             self._ask()
-        elif status in (Status.HELD, Status.NOT_YET) and self.spec.wait_ms and not (self._in_line or self._many):
-            self._in_line = True
+        elif status in (Status.HELD, Status.NOT_YET) and self.spec.wait_ms and not (self._queued or self._many):
+            self._queued = True
             self._dispatcher.submit(self, self.limit)
         else:
             if self.unknown and self._many:
-                # An earlier frame may have been granted, and one lease revoked since. The others are still held.
-                self._give_back(list(self.spec.names), self.session)
+                # An earlier attempt may have been granted, and one of its leases revoked since then. The other leases
+                # would still be held, so release them.
+                self._release_names(list(self.spec.names), self.session)
             if status == Status.HELD:
                 self._deliver(None)
             else:
@@ -195,24 +208,24 @@ class AcquireRequest(Request):
     def on_deadline(self, unknown: bool) -> float | None:
         if self.phase is Phase.ORPHAN:
             if unknown:
-                # The reply may still be a grant, and nobody reads it any more.
+                # The reply may still be a grant, but it will no longer be read.
                 self._abandon()
             return None
-        trouble = self._dispatcher.trouble_of(self)
+        failure_info = self._dispatcher.failure_of(self)
         waited_s = self._timeout_s + self.spec.wait_ms / 1000
-        self.fail(replies.unanswered(self.about, waited_s, trouble, applied_unknown=unknown, undone=True))
+        self.fail(replies.timed_out(self.about, waited_s, failure_info, applied_unknown=unknown, undone=True))
         return self._orphan(unknown)
 
     def on_stopped(self) -> None:
         self.fail(closing_error(self.about, applied_unknown=self.unknown))
 
-    # Endings.
+    # Completion and cleanup.
 
     def _settled(self) -> None:
-        """The caller no longer waits."""
+        """Stop tracking the request, because the caller is no longer waiting for it."""
         self._dispatcher.open_calls.pop(self, None)
         if self.session is not None:
-            self.session.step_out(self)
+            self.session.remove_acquisition(self)
 
     def fail(self, error: CoordinationError) -> None:
         self.phase = Phase.OVER
@@ -220,19 +233,19 @@ class AcquireRequest(Request):
         self.finish(None, error)
 
     def give_up(self) -> None:
-        """The caller is gone, before or after it got the leases."""
+        """Undo the acquisition because the caller has gone away, whether or not the leases were granted yet."""
         self._dispatcher.take_over(self)
         if self.phase is Phase.DELIVERED:
             self.phase = Phase.OVER
             for lease in self._leases:
-                lease.give_back()
+                lease.mark_released()
                 self._held.remove(lease)
-            self._give_back(list(self.spec.names), self._leases[0].session)
+            self._release_names(list(self.spec.names), self._leases[0].session)
         elif self.phase is Phase.WAITING:
             self.waiter = None
             self._settled()
             if self.state in (RequestState.NEW, RequestState.DONE):
-                # The request waits for its session to open.
+                # The request is still waiting for its session to open.
                 self.phase = Phase.OVER
                 self._sessions.leave(self)
                 for lease in self._leases:
@@ -247,7 +260,7 @@ class AcquireRequest(Request):
             self._settled()
 
     def close(self) -> None:
-        """The client closes: the caller gets an error, and nothing is left behind."""
+        """Undo the acquisition and fail the call, because the client is closing."""
         error = closing_error(self.about, applied_unknown=self.unknown or self.state is RequestState.SENT)
         waiter = self.waiter
         self.give_up()
@@ -255,7 +268,10 @@ class AcquireRequest(Request):
             waiter.finish(None, error)
 
     def _orphan(self, unknown: bool) -> float | None:
-        """Nobody wants the leases. Returns how long to wait for the reply to the frame in flight, or None if there is none."""
+        """Mark the request as unwanted, and arrange to release anything that it was granted.
+
+        Returns the deadline for the reply that is in flight, or None if no reply is expected.
+        """
         self.phase = Phase.ORPHAN
         if self.state is not RequestState.SENT:
             if unknown:
@@ -269,18 +285,18 @@ class AcquireRequest(Request):
 
     def _abandon(self) -> None:
         self.phase = Phase.OVER
-        self._give_back(list(self.spec.names), self.session)
+        self._release_names(list(self.spec.names), self.session)
 
-    def _give_back(self, names: list[bytes], session: LeaseSession | None) -> None:
+    def _release_names(self, names: list[bytes], session: LeaseSession | None) -> None:
         lease_ms = self.spec.lease_ms
         abandon = AbandonRequest(self._dispatcher, self._acq_id, names, lease_ms, session)
         self._dispatcher.submit_background(abandon, self._dispatcher.expiry(lease_ms))
 
-    def _begin_anew(self) -> None:
-        """The grant under this id is of no use. Give it back, and acquire again with another id."""
+    def _restart(self) -> None:
+        """Release an unusable grant, and acquire again with a new id."""
         for name in self.spec.names:
-            # One request for each name, so that all of them are sent before the new acquisition.
-            self._give_back([name], self.session)
+            # Use one request per name, so that all releases are sent before the new acquisition.
+            self._release_names([name], self.session)
         self._acq_id, self.unknown = self._new_id(), False
         self._ask()
 
@@ -292,9 +308,9 @@ class AcquireRequest(Request):
             return
         spec, dispatcher = self.spec, self._dispatcher
         if self.session is not None and any(token < self.session.id for token, *_ in granted):
-            # Tokens and session ids come from one counter. So this lease was granted before the session was opened. It hangs on an earlier
-            # session, which nobody renews any more.
-            dispatcher.run_or_post(self._go_on, self._begin_anew)
+            # Tokens and session ids come from the same counter, so this lease was granted before the current session
+            # was opened. It belongs to an earlier session that is no longer renewed.
+            dispatcher.run_or_post(self._continue_on_io_thread, self._restart)
             return
         leases = []
         stale = False
@@ -306,20 +322,20 @@ class AcquireRequest(Request):
             lease.own_deadline = local_deadline(base, remaining_ms)
             lease.free_early = spec.free_early
             if spec.auto_extend and not self._in_session:
-                renew_alone(dispatcher, self._held, lease)
+                renew_without_session(dispatcher, self._held, lease)
             if revoked:
                 lease.end(LossReason.REVOKED)
             stale = stale or late_s > STALE_SHARE * remaining_ms / 1000
             leases.append(lease)
         self._leases = leases
-        self._owed = self._missed()
-        if not self._owed and (not stale or self._confirmations >= CONFIRMATIONS_MAX):
+        self._needs_check = self._missed_recheck()
+        if not self._needs_check and (not stale or self._confirmations >= CONFIRMATIONS_MAX):
             self._hand_over()
             return
-        dispatcher.run_or_post(self._go_on, self._confirm)
+        dispatcher.run_or_post(self._continue_on_io_thread, self._confirm)
 
     def _confirm(self) -> None:
-        """Ask for the true deadlines."""
+        """Fetch the actual deadline of each lease from the Raft leader."""
         dispatcher, leases = self._dispatcher, self._leases
         self._confirmations += 1
         self._unconfirmed = len(leases)
@@ -329,8 +345,8 @@ class AcquireRequest(Request):
         for lease in leases:
             dispatcher.submit(CheckRequest(lease, self._confirmed), until)
 
-    def _missed(self) -> bool:
-        """Whether the session has checked its leases meanwhile, because some were revoked. These new leases were not checked."""
+    def _missed_recheck(self) -> bool:
+        """Return whether the session rechecked its leases after a revocation, without including these new ones."""
         return self.session is not None and self.session.revoked != self._revoked
 
     def _confirmed(self, lease: LeaseState, status: str, deadline: float) -> None:
@@ -338,7 +354,7 @@ class AcquireRequest(Request):
             lease.prolong(deadline)
         elif status in ("not_held", "revoked"):
             lease.end(LossReason(status))
-        elif self._owed:
+        elif self._needs_check:
             self._revoked = -1
         self._unconfirmed -= 1
         if self._unconfirmed:
@@ -348,10 +364,11 @@ class AcquireRequest(Request):
             return
         self.phase = Phase.WAITING
         now = self._dispatcher.clock()
-        if self._missed() or any(
+        if self._missed_recheck() or any(
             lease.reason == LossReason.NOT_HELD or lease.deadline() <= now for lease in self._leases
         ):
-            # A lease ended before its holder got it. Acquire again under the same id, which returns the leases that are still held.
+            # A lease ended before it reached the caller. Acquire again with the same id, which also returns the leases
+            # that are still held.
             self.unknown = True
             self._ask()
         else:
@@ -359,27 +376,30 @@ class AcquireRequest(Request):
 
     def _hand_over(self) -> None:
         now = self._dispatcher.clock()
-        # A lease's own deadline is nearly always enough. Its session may live longer.
+        # Check the lease's own deadline first because that is cheaper. Its session may keep it alive for longer.
         for lease in self._leases:
             if lease.own_deadline <= now and lease.deadline() <= now:
                 self.unknown = True
-                trouble = self._dispatcher.trouble_of(self)
-                self.fail(replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=True, undone=True))
+                failure_info = self._dispatcher.failure_of(self)
+                self.fail(
+                    replies.timed_out(self.about, self._timeout_s, failure_info, applied_unknown=True, undone=True)
+                )
                 self._dispatcher.run_or_post(self._abandon)
                 return
         for lease in self._leases:
             self._held.add(lease, self.session, self._previous)
-        if self.session is None or not (self.session.ended or self._missed()):
+        if self.session is None or not (self.session.ended or self._missed_recheck()):
             self._deliver(self._leases)
             return
-        # The session has ended, or has begun a check while a caller's thread attached the lease. The check may have missed it.
+        # The session ended, or started to recheck its leases while the calling thread was attaching this one. The
+        # recheck may have missed the lease, so the grant cannot be trusted.
         for lease in self._leases:
-            lease.give_back()
+            lease.mark_released()
             self._held.remove(lease)
         if self._dispatcher.stopped:
             self.on_stopped()
         else:
-            self._dispatcher.run_or_post(self._go_on, self._begin_anew)
+            self._dispatcher.run_or_post(self._continue_on_io_thread, self._restart)
 
     def _deliver(self, leases: Sequence[LeaseState] | None) -> None:
         self._settled()
@@ -390,5 +410,8 @@ class AcquireRequest(Request):
             self.give_up()
 
     def _undelivered(self) -> None:
-        """The caller's event loop was closed before the grant arrived there. Another client's I/O thread may call this."""
+        """Undo the acquisition because the caller's event loop closed before it received the grant.
+
+        This may be called from the I/O thread of another client.
+        """
         self._dispatcher.post(self.give_up)

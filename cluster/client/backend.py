@@ -1,4 +1,4 @@
-"""The raft client as a ``Backend``: its parts put together, and the request for each call."""
+"""The Raft implementation of ``Backend``. It wires up the client's components and builds each call's request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from tenure.cluster.client import operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
-from tenure.cluster.client.election.candidates import encoded, read_look
+from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.group_facts import GroupFacts
@@ -24,7 +24,6 @@ from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_requests import lease_events
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codes import Op, Push
@@ -42,7 +41,7 @@ from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.env import default_node_id
 from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.processes import can_meet, own_mark
+from tenure.core.runtime.processes import can_monitor, own_mark
 from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.values import (
     ClusterStatus,
@@ -60,13 +59,13 @@ from tenure.core.values import (
 T = TypeVar("T")
 
 PROMISES: Final = Promises(
-    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True, raft_group=True,
-    loss="noticed", wakes="push",
+    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True,
+    raft_group=True, loss="noticed", wakes="push",
 )  # fmt: skip
 
 
 class _RaftLeases(HeldLeases, LinkListener):
-    """The held leases, and what the nodes say about them."""
+    """The leases that this client holds, kept up to date with revocations and cluster changes."""
 
     _loop: Dispatcher
 
@@ -84,20 +83,20 @@ class _RaftLeases(HeldLeases, LinkListener):
 
 
 class RaftBackend(Backend):
-    """One client of a raft group. It belongs to the process that made it.
+    """A client of a Raft group. Only the process that created it may use it.
 
     Args:
-        connector: the way to the nodes.
-        store: what ``promises`` call it.
-        timeout: seconds, 0.001 to 1 day: how long a verb may take to find out what happened, if the call gives no timeout.
-        node_id: the name that people see for the holder. None: ``hostname:pid``.
-        io: the thread that this client runs on and that ends with it. None: a new one.
-        env: instead of ``io``, the env of a loop that runs elsewhere and outlives this client.
-        at_close: called on the loop when nothing is sent any more.
-        role: ``"client"``, or ``"admin"`` for operators' verbs.
+        connector: opens connections to the nodes.
+        store: the backend name that ``promises`` reports.
+        timeout: the default timeout of each operation in seconds, from 0.001 to 1 day.
+        node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
+        io: the I/O thread to run on, which is stopped when the client closes. Defaults to a new thread.
+        env: an alternative to ``io``: the environment of an existing event loop that outlives this client.
+        at_close: called on the event loop once the client has stopped sending requests.
+        role: ``"client"``, or ``"admin"`` to allow administrative operations.
 
     Raises:
-        UsageError: a bad ``timeout`` or ``node_id``.
+        UsageError: ``timeout`` or ``node_id`` is invalid.
     """
 
     lists_in_order = True
@@ -136,15 +135,20 @@ class RaftBackend(Backend):
             dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
         )
 
-    def let_others_watch(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
-        """Let the processes of this machine notice at once when this one dies. Call this before the first request.
+    def enable_death_detection(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
+        """Let other processes on this machine detect immediately when this process dies.
 
-        ``cluster_id``: if it is known already. Otherwise this begins with the first connection. ``boot_key``: of a node in this process.
+        Call this before the first request.
+
+        Args:
+            cluster_id: the cluster id, if it is already known. Otherwise detection starts with the first connection.
+            boot_key: the boot key of the node that runs in this process, if there is one.
         """
         if boot_key:
             self.witness.register(boot_key)
-        if can_meet():
-            # Also if nobody else is there yet: what this process starts before others come must carry the mark.
+        if can_monitor():
+            # Mark this process even if no other process is watching yet, because child processes that it starts in the
+            # meantime must inherit the mark.
             own_mark()
             self.witness.register(self._id)
             self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
@@ -152,7 +156,7 @@ class RaftBackend(Backend):
                 self.dispatcher.post(self.witness.linked, cluster_id)
 
     def request(self, operation: Operation[T], timeout_s: float) -> Call[T]:
-        """Return the call that carries one operation."""
+        """Return a call that executes ``operation``."""
         return operation.request(self.dispatcher, operation, timeout_s)
 
     # Leases.
@@ -187,9 +191,6 @@ class RaftBackend(Backend):
     def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Call[int]:
         return self.request(operations.revoke(name, slot, token, force), timeout_s)
 
-    def history_began_ms(self, number: int) -> int:
-        return wall_clock.begun_ms(number)
-
     # Records.
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
@@ -210,7 +211,7 @@ class RaftBackend(Backend):
     # For the job engine.
 
     def server_wall(self) -> float | None:
-        # A local node has the clock of this process.
+        # A local node runs in this process, so there is no separate server clock.
         return None if self.promises.store == "local" else self._facts.wall()
 
     def known_losses(self) -> tuple[Loss, ...] | None:
@@ -245,7 +246,8 @@ class RaftBackend(Backend):
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
     ) -> Call[bool]:
-        # Not ``new_id``: all clients can read this.
+        # Do not use ``new_id`` here: its ids contain this client's private key prefix, and every client can read this
+        # value.
         unique = (self.dispatcher.entropy(ID_BYTES),) if only_if_absent else ()
         return self.request(register(name, encoded(info, *unique), ttl_ms, only_if_absent=only_if_absent), timeout_s)
 
@@ -261,13 +263,14 @@ class RaftBackend(Backend):
     def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
         shown, frame = name.decode(), (int(Op.CANDIDATES), name)
         return self.request(
-            Operation(f"candidates for {shown!r}", frame, lambda reply: read_look(shown, reply).view), timeout_s
+            Operation(f"candidates for {shown!r}", frame, lambda reply: read_candidate_poll(shown, reply).view),
+            timeout_s,
         )
 
     def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> ElectedAcquire:
         return ElectedAcquire(self.sessions, self.registrations, spec, strategy, claim_ms, timeout_s)
 
-    # The raft group.
+    # Raft group administration.
 
     def ready(self, timeout_s: float) -> Call[bool]:
         return self.request(operations.READY, timeout_s)
@@ -286,8 +289,8 @@ class RaftBackend(Backend):
 
 
 def raft_of(coordinator: Coordinator) -> RaftBackend:
-    """Return the raft client of this process behind a coordinator. Raises UsageError if it has another backend."""
+    """Return the coordinator's Raft client. Raises UsageError if the coordinator uses another backend."""
     backend = coordinator._backend
     if not isinstance(backend, RaftBackend):
-        raise backend._lacks("this command")
+        raise backend._unsupported("this command")
     return backend

@@ -1,4 +1,4 @@
-"""Opens a client: endpoints in, a coordinator that has met a node out."""
+"""Creates a coordinator that connects to Raft nodes running in other processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tenure.cluster.client import replies
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector, parse_endpoints
 from tenure.cluster.client.link.dispatcher import Dispatcher
-from tenure.cluster.client.operations import Operation, VerbRequest, nothing
+from tenure.cluster.client.operations import Operation, OperationRequest, nothing
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
@@ -21,13 +21,13 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
-from tenure.core.runtime.processes import can_meet, own_mark
+from tenure.core.runtime.processes import can_monitor, own_mark
 
 _PING: Final = Operation("connect", (int(Op.PING),), nothing, anywhere=True)
 
 
-class ContactRequest(VerbRequest):
-    """The first contact. It ends early if every endpoint refuses this client for good."""
+class ContactRequest(OperationRequest):
+    """The initial ping. It fails early if every endpoint rejects this client with the same kind of error."""
 
     def __init__(self, dispatcher: Dispatcher, endpoints: list[str], timeout_s: float) -> None:
         super().__init__(dispatcher, _PING, timeout_s)
@@ -43,25 +43,25 @@ class ContactRequest(VerbRequest):
 
     def on_deadline(self, unknown: bool) -> float | None:
         self._dispatcher.on_dial_failed = None
-        self.finish(None, replies.unreachable(self._endpoints, self._timeout_s, self._dispatcher.link.trouble()))
+        self.finish(None, replies.unreachable(self._endpoints, self._timeout_s, self._dispatcher.link.failure_info()))
         return None
 
     def _dial_failed(self) -> None:
-        if self._dispatcher.link.trouble().kind is not None:
+        if self._dispatcher.link.failure_info().kind is not None:
             self.on_deadline(False)
             self._dispatcher.withdraw(self)
 
 
 def open_client(connector: TcpConnector, **options: Any) -> RaftBackend:
-    """Open a client of nodes in other processes. ``options`` are those of ``RaftBackend``."""
+    """Open a client for nodes that run in other processes. ``options`` are passed to ``RaftBackend``."""
     client = RaftBackend(connector, **options)
-    client.let_others_watch()
-    client.end_when_forgotten()
+    client.enable_death_detection()
+    client.close_when_unreferenced()
     return client
 
 
 def _contact(client: RaftBackend, addresses: list[str]) -> None:
-    """Check that a node answers, then close the client. No thread is left, so the program may fork next."""
+    """Check that a node responds, then close the client. No thread remains, so the program can safely fork."""
     try:
         client.run(ContactRequest(client.dispatcher, addresses, client.timeout_s))
     finally:
@@ -78,10 +78,10 @@ def connect(
     role: str = "client",
     wait: bool = True,
 ) -> Coordinator:
-    """Become a client of nodes that run elsewhere. See ``tenure.connect``."""
+    """Connect as a client to nodes that run in other processes. See ``tenure.connect``."""
     addresses = parse_endpoints(endpoints)
     if role not in ("client", "admin"):
-        raise UsageError(f"role={role!r} is not known", 'give "client", or "admin" for verbs of operators')
+        raise UsageError(f"unknown role {role!r}", 'pass "client", or "admin" for administrative operations')
     secrets = Secrets.of(secret)
     secrets.of_role(role)
     timeout_s = arguments.timeout_s(timeout)
@@ -89,7 +89,7 @@ def connect(
     check_threads()
     if wait:
         _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses)
-    if can_meet():
-        # What this process starts before its first call must carry the mark, too.
+    if can_monitor():
+        # Mark this process now, so that child processes started before its first call inherit the mark too.
         own_mark()
     return Coordinator(None, functools.partial(open_client, connector, timeout=timeout_s, role=role))

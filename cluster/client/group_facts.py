@@ -1,4 +1,4 @@
-"""What the job engine needs to know about a Raft group: the leader's wall clock, and the restores. Both come with its status."""
+"""Reads what the job engine needs from the Raft leader's status: its wall clock and the history of restores."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import functools
 from typing import Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
-from tenure.cluster.client.operations import MEMBERS, Operation, VerbRequest
+from tenure.cluster.client.operations import MEMBERS, Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.core.backend import TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
@@ -16,7 +16,7 @@ READING_S: Final = 60.0
 
 
 class GroupFacts(LinkListener):
-    """What the Raft leader last reported.
+    """Caches the wall clock offset and the restores that the Raft leader last reported.
 
     Attributes:
         losses: see ``Backend.known_losses``.
@@ -29,12 +29,13 @@ class GroupFacts(LinkListener):
         self._refresh_at = float("-inf")
 
     def linked(self, cluster_id: bytes) -> None:
-        # A restored group has no id until it has formed, so every new connection may lead to one.
+        # Any new connection may lead to a restored group. The cluster id cannot rule that out, because a restored group
+        # has none until it has formed.
         self.losses = None
         self._refresh_at = float("-inf")
 
     def wall(self) -> float | None:
-        """See ``Backend.server_wall``. A reading that is missing or old is renewed in the background."""
+        """Implement ``Backend.server_wall``. A missing or stale reading is refreshed in the background."""
         dispatcher, offset = self._dispatcher, self._wall_offset
         now = dispatcher.clock()
         if now >= self._refresh_at and not dispatcher.closing and not dispatcher.forked:
@@ -43,14 +44,15 @@ class GroupFacts(LinkListener):
         return None if offset is None else now + offset
 
     def fetch(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
-        """Ask the Raft leader. The value is that of ``Backend.losses``."""
+        """Return a call that queries the Raft leader. Its result is that of ``Backend.losses``."""
         read = functools.partial(self._read, self._dispatcher.clock())
         return _FactsRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
 
     def _read(self, sent: float, reply: Reply) -> tuple[Loss, ...]:
         status, now = dict(reply[1]), self._dispatcher.clock()
         if "wall_ms" in status:
-            # The clock was read at some time since ``sent``. A late answer says little, so it corrects the estimate only as far as it must.
+            # The leader read its clock at some point between ``sent`` and now. A slow reply is imprecise, so move the
+            # estimate only as far as needed to fit that interval.
             wall = status["wall_ms"] / 1000
             before = self._dispatcher.wall() - now if self._wall_offset is None else self._wall_offset
             self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + READING_S
@@ -62,7 +64,7 @@ class GroupFacts(LinkListener):
         return losses
 
 
-class _FactsRequest(VerbRequest):
+class _FactsRequest(OperationRequest):
     def on_reply(self, reply: Reply, base: float) -> None:
         try:
             super().on_reply(reply, base)

@@ -1,7 +1,8 @@
-"""Handing a lease over to another process: ``Lease.export`` and ``Coordinator.resume``.
+"""Hands a lease over to another process: ``Lease.export`` and ``Coordinator.resume``.
 
-An acquisition id owns a lease. An export gives the lease to a new id, which stands only in the returned text. Whoever resumes the lease
-gives it to an id of its own. The log orders these steps, so each text works once, and at most one process holds the lease at any time.
+A lease is owned by an acquisition id. Exporting transfers the lease to a new id that appears only in the returned
+string, and resuming transfers it to an id of the resuming process. The Raft log orders these transfers, so each
+exported string can be used only once and at most one process holds the lease at any time.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.lease_requests import AbandonRequest, renew_alone
+from tenure.cluster.client.lease_requests import AbandonRequest, renew_without_session
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
@@ -28,7 +29,7 @@ PREFIX: Final = "tenure1."
 
 
 class ExportedLease(NamedTuple):
-    """What the text of an exported lease says. ``acq_id`` is a secret: who knows it can take the lease."""
+    """The contents of an exported lease. ``acq_id`` is a secret, because it is enough to take over the lease."""
 
     name: bytes
     acq_id: bytes
@@ -44,7 +45,7 @@ class ExportedLease(NamedTuple):
 
     @classmethod
     def read(cls, text: object) -> ExportedLease:
-        """Raises UsageError, which does not show the text."""
+        """Parse an exported lease. Raises UsageError, whose message omits the string because it is a secret."""
         try:
             if isinstance(text, str) and text.startswith(PREFIX):
                 found = cls(*unpack(base64.b64decode(text.removeprefix(PREFIX).rstrip(), b"-_", validate=True)))
@@ -53,11 +54,14 @@ class ExportedLease(NamedTuple):
                     return found
         except (ValueError, TypeError):
             pass
-        raise UsageError("this text is no exported lease", "give the whole text that lease.export() returned")
+        raise UsageError("the value is not an exported lease", "pass the complete string that lease.export() returned")
 
 
 class HandOverRequest(CallerRequest):
-    """Gives a lease to the acquisition id ``new_id``. If the caller does not learn that it worked, the client undoes it."""
+    """Transfers a lease to the acquisition id ``new_id``.
+
+    If the call times out or is interrupted, the client abandons the lease in the background.
+    """
 
     def __init__(
         self,
@@ -79,9 +83,9 @@ class HandOverRequest(CallerRequest):
         return (int(Op.HAND_OVER), lease.acq_id, lease.name, lease.token, self._new_id, self._lease_ms)
 
     def on_deadline(self, unknown: bool) -> float | None:
-        trouble = self._dispatcher.trouble_of(self)
+        failure_info = self._dispatcher.failure_of(self)
         self.finish(
-            None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=True)
+            None, replies.timed_out(self.about, self._timeout_s, failure_info, applied_unknown=unknown, undone=True)
         )
         self.undo()
         return None
@@ -103,7 +107,7 @@ class HandOverRequest(CallerRequest):
 
 
 class ExportRequest(HandOverRequest):
-    """``Lease.export``. The caller gets the text."""
+    """Implements ``Lease.export``. The result is the exported string."""
 
     def __init__(
         self, dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState, lease_ms: int, timeout_s: float
@@ -127,10 +131,10 @@ class ExportRequest(HandOverRequest):
 
     def begin(self) -> None:
         lease = self._state
-        if lease.over() or lease.give_back(LossReason.EXPORTED) != "":
+        if lease.over() or lease.mark_released(LossReason.EXPORTED) != "":
             self._lost(lease.reason or LossReason.RELEASED)
             return
-        # From here on this process does not believe that it holds the lease.
+        # From this point on, this process no longer considers itself the holder.
         self._held.remove(lease)
         super().begin()
 
@@ -152,7 +156,7 @@ class ExportRequest(HandOverRequest):
 
 
 class ResumeRequest(HandOverRequest):
-    """``Coordinator.resume``. The caller gets the lease."""
+    """Implements ``Coordinator.resume``. The result is the lease."""
 
     def __init__(self, dispatcher: Dispatcher, held: HeldLeases, lease: ExportedLease, timeout_s: float) -> None:
         super().__init__(
@@ -176,7 +180,7 @@ class ResumeRequest(HandOverRequest):
         elif status == Status.OK:
             self._resumed(local_deadline(base, replies.number(reply, 1)))
         elif status == Status.NOT_HELD:
-            # Ask whether the lease is over, or another process has it.
+            # Query the lease's state to find out whether it has ended or another process has resumed it.
             self._refused = True
             self._dispatcher.submit(self, self.deadline)
         elif status == Status.REVOKED:
@@ -194,7 +198,7 @@ class ResumeRequest(HandOverRequest):
         lease = self._state = LeaseState(held, name, self._new_id, token, slot, node_id, lease_ms, auto_extend)
         lease.own_deadline, lease.free_early = deadline, free_early
         if auto_extend:
-            renew_alone(dispatcher, held, lease)
+            renew_without_session(dispatcher, held, lease)
         held.add(lease, None)
         if isinstance(self.waiter, TaskWaiter):
             self.waiter.gone = self._undelivered
@@ -202,11 +206,14 @@ class ResumeRequest(HandOverRequest):
             self.give_up()
 
     def _undelivered(self) -> None:
-        """The caller's event loop was closed before the lease arrived there. Another client's I/O thread may call this."""
+        """Abandon the lease because the caller's event loop closed before it received the result.
+
+        This may be called from the I/O thread of another client.
+        """
         self._dispatcher.post(self.give_up)
 
     def undo(self) -> None:
         if self._state is not None:
-            self._state.give_back()
+            self._state.mark_released()
             self._held.remove(self._state)
         super().undo()

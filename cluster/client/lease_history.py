@@ -1,4 +1,4 @@
-"""Who held a name, from when to when, and why it changed."""
+"""Builds the history of a lease name: each holder, how long it held the lease, and why the lease ended."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
 
 
 class HistoryListing:
-    """Collects the periods of one name: first its events, page by page, then who holds it now.
+    """Collects the history of one name from its events, page by page, and then from its current holders.
 
     Attributes:
-        newest: the number of the last event when this began. On a busy group there are always later ones.
-        done: whether all events up to that one were taken.
+        newest: the sequence number of the latest event when the listing started. The listing stops there, because a
+            busy group always has later events.
+        done: whether all events up to ``newest`` have been read.
     """
 
     def __init__(self, name: bytes, wall: Callable[[], float]) -> None:
@@ -70,11 +71,11 @@ class HistoryListing:
         )
 
     def holders(self) -> Operation[list[Row]]:
-        """To be asked when all events were taken."""
+        """Return the operation that fetches the current holders. Run it after all events have been read."""
         return Operation("history", (int(Op.STATE), self._name, False), lambda reply: lease_rows(reply[2]))
 
     def finish(self, rows: Iterable[Row]) -> list[LeasePeriod]:
-        """The newest first."""
+        """Add the current holders in ``rows``, and return all periods, newest first."""
         now = datetime.fromtimestamp(self._wall(), timezone.utc)
         for row in rows:
             if row.live:

@@ -1,4 +1,4 @@
-"""Requests about one lease. Callers wait for some of them; others run in the background."""
+"""Requests that check, extend, release or abandon a lease. Some have a caller; others run in the background."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 class CancelRequest(Request):
-    """Takes a waiting request out of its queue. That request gets its own reply."""
+    """Removes a waiting request from its wait queue. The cancelled request receives its own reply."""
 
     changes = False
     background = True
@@ -33,12 +33,13 @@ class CancelRequest(Request):
         return (int(Op.CANCEL), self._acq_id)
 
     def wants_retry(self) -> bool:
-        # A lost connection takes its waiters with it. The acquisition itself gives back what it may have been granted.
+        # There is no need to retry after a lost connection, because the node drops that connection's waiters. The
+        # acquisition itself releases anything it was granted.
         return not self.unknown and self.tries < 2
 
 
 class AbandonRequest(Request):
-    """Frees whatever an acquisition id may hold, until it could have expired by itself."""
+    """Frees any leases that an acquisition id may hold. It is retried until they would have expired anyway."""
 
     background = True
 
@@ -63,7 +64,7 @@ class AbandonRequest(Request):
 
     def on_deadline(self, unknown: bool) -> float | None:
         if self._session is not None and self._session.renewing:
-            # The lease lives as long as its session.
+            # Keep retrying, because the lease does not expire while its session is being renewed.
             return self._dispatcher.expiry(self._lease_ms)
         return None
 
@@ -73,9 +74,10 @@ def _check(lease: LeaseState) -> Sequence[Any]:
 
 
 class CheckRequest(Request):
-    """Asks whether a lease lives, and for how long.
+    """Checks whether a lease is still held, and until when.
 
-    ``done(lease, status, deadline)`` gets ``"held"``, ``"not_held"``, ``"revoked"`` or ``"unknown"``, and a deadline by the local clock.
+    The callback ``done(lease, status, deadline)`` receives ``"held"``, ``"not_held"``, ``"revoked"`` or ``"unknown"``
+    as the status, and the deadline on the local clock.
     """
 
     changes = False
@@ -110,7 +112,7 @@ class CheckRequest(Request):
 
 
 class VerifyRequest(CallerRequest):
-    """``Lease.verify``: the caller gets None, or the error that tells why the lease may be over."""
+    """Implements ``Lease.verify``. It returns None, or raises an error that says why the lease may be lost."""
 
     changes = False
 
@@ -142,14 +144,18 @@ class VerifyRequest(CallerRequest):
         self._answer()
 
     def _answer(self) -> None:
-        # By this process's clock the lease may be over although the cluster holds it: a reply never brings a deadline back.
+        # The lease may have expired on this process's clock even though the cluster still holds it. A reply never
+        # revives an expired lease.
         lease = self._lease
         over = lease.over() and lease.reason
         self.finish(None, lost_error(lease.shown, lease.token, over, lease.detail) if over else None)
 
 
 class ExtendRequest(CallerRequest):
-    """``Lease.extend``: the caller gets an ``ExtendOutcome``, never an error. Whatever happens, the old deadline holds."""
+    """Implements ``Lease.extend``. The result is always an ``ExtendOutcome``, never an exception.
+
+    If the outcome is unknown, the previous deadline still applies.
+    """
 
     urgent = True
 
@@ -164,7 +170,7 @@ class ExtendRequest(CallerRequest):
     def ask(self) -> bool:
         lease = self._lease
         timeout_s = min(self._timeout_s, lease.remaining())
-        # A longer time than ever before is noted on the I/O thread.
+        # Only the I/O thread updates ``longest_ms``, so leave a longer lease time to that thread.
         if timeout_s < ASK_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
             return False
         return self._dispatcher.ask(self, self._dispatcher.clock() + timeout_s)
@@ -174,15 +180,15 @@ class ExtendRequest(CallerRequest):
 
     def begin(self) -> None:
         lease = self._lease
-        if lease.spent():
+        if lease.can_forget():
             self.finish(NotHeld())
         else:
             lease.longest_ms = max(lease.longest_ms, self._lease_ms)
-            # After its deadline the lease is lost here, whatever the reply.
+            # Stop retrying at the lease's deadline, because after that the lease is lost whatever the reply says.
             self._dispatcher.submit(self, min(self._dispatcher.clock() + self._timeout_s, lease.deadline()))
 
     def give_up(self) -> None:
-        """The extension goes on: its reply still moves the deadline."""
+        """Let the request continue after an interrupt, so that its reply still moves the deadline."""
 
     def operation(self, now: float) -> Sequence[Any]:
         lease = self._lease
@@ -192,14 +198,15 @@ class ExtendRequest(CallerRequest):
         lease, status = self._lease, reply[0]
         if status == Status.OK:
             deadline = local_deadline(base, replies.number(reply, 1))
-            if lease.spent():
+            if lease.can_forget():
                 self.finish(NotHeld())
                 return
-            # The lease's timer was set for the old deadline. It looks again by itself.
+            # The lease's timer still fires at the old deadline, and then reschedules itself.
             lease.prolong(deadline)
             lease.renewed_at = base
             lease.warned = False
-            # While the client closes, the lease is over for its holder, but must last as long as the work that is ending.
+            # While the client is closing, the holder sees the lease as lost. It is extended anyway, so that it lasts
+            # until the running work has stopped.
             self.finish(NotHeld() if lease.reason else Extended(lease.remaining()))
         elif status in (Status.NOT_HELD, Status.REVOKED):
             self._held.lose(lease, LossReason.REVOKED if status == Status.REVOKED else LossReason.NOT_HELD)
@@ -219,10 +226,10 @@ class ExtendRequest(CallerRequest):
 
 
 class ReleaseRequest(CallerRequest):
-    """Gives one lease back. After the caller's timeout it goes on in the background, until the lease could have expired.
+    """Releases a lease. If the call times out, retries continue in the background until the lease would have expired.
 
     Args:
-        until: the lease's deadline by the local clock, when its holder let go of it.
+        until: the lease's deadline on the local clock at the moment the holder released it.
     """
 
     def __init__(
@@ -245,7 +252,7 @@ class ReleaseRequest(CallerRequest):
             return False
         asked = self._dispatcher.ask(self, self._dispatcher.clock() + self._timeout_s)
         if asked:
-            # Not before: a client that closes waits until it holds nothing, and then sends nothing more.
+            # Remove the lease only after sending, because a closing client stops sending as soon as it holds no leases.
             self._held.remove(self._lease)
         return asked
 
@@ -256,12 +263,13 @@ class ReleaseRequest(CallerRequest):
         dispatcher = self._dispatcher
         self._held.remove(self._lease)
         self.background = self.waiter is None
-        # A release that nobody waits for, or that comes after the loss, matters too: on a living session the lease would live on.
+        # Retry even if no caller is waiting or the lease is already lost locally, because an active session would
+        # otherwise keep the lease alive.
         timeout = dispatcher.expiry(self._lease.longest_ms) if self.background else dispatcher.clock() + self._timeout_s
         dispatcher.submit(self, timeout)
 
     def give_up(self) -> None:
-        """The release goes on."""
+        """Let the release continue after an interrupt."""
 
     @property
     def about(self) -> str:
@@ -276,8 +284,8 @@ class ReleaseRequest(CallerRequest):
         if status not in (Status.OK, Status.NOT_HELD):
             self.finish(None, replies.refusal(reply, self.about))
             return
-        # After a lost reply, NOT_HELD may be the trace of this very release. Before the local deadline nothing but force could have ended
-        # the lease in another way.
+        # After a lost reply, NOT_HELD may mean that our earlier attempt succeeded. Before the local deadline, only a
+        # forced revocation could have ended the lease otherwise.
         ours = status == Status.OK or (self.unknown and self._dispatcher.clock() < self._until)
         if logger.isEnabledFor(logging.INFO):
             logger.info("lease.released name=%s token=%d ours=%s", lease.shown, lease.token, ours)
@@ -289,7 +297,7 @@ class ReleaseRequest(CallerRequest):
         if self.waiter is None:
             return until if lease.session is not None and lease.session.renewing else None
         logger.warning(
-            "lease.release_unconfirmed name=%s token=%d; goes on in the background", lease.shown, lease.token
+            "lease.release_unconfirmed name=%s token=%d; retrying in the background", lease.shown, lease.token
         )
         super().on_deadline(unknown)
         self._dispatcher.extend(self, until)
@@ -299,7 +307,7 @@ class ReleaseRequest(CallerRequest):
         self.finish(None, closing_error(self.about, applied_unknown=True))
 
 
-def renew_alone(dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState) -> None:
-    """Let the lease's own timer renew it, without a session. Each renewal is retried until the next one is due."""
+def renew_without_session(dispatcher: Dispatcher, held: HeldLeases, lease: LeaseState) -> None:
+    """Renew the lease from its own timer instead of a session. Each renewal is retried until the next one is due."""
     timeout_s = lease.lease_ms / 1000 * RENEW_AT
     lease.renew = lambda: dispatcher.start(ExtendRequest(dispatcher, held, lease, lease.lease_ms, timeout_s), None)

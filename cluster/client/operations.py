@@ -1,4 +1,4 @@
-"""The verbs as data: what each one sends, and how its reply becomes a value."""
+"""Describes simple operations as data: the frame to send, and the function that parses the reply."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class CallerRequest(Request):
-    """A request that a caller waits for, for at most ``timeout_s`` seconds."""
+    """A request that a caller waits for, with a timeout of ``timeout_s`` seconds."""
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
         self._dispatcher = dispatcher
@@ -31,24 +31,24 @@ class CallerRequest(Request):
 
     @property
     def about(self) -> str:
-        """The verb and its object, for error messages."""
-        raise AssertionError("a request that nobody asked for")
+        """A short description for error messages, such as ``release 'nightly-report'``."""
+        raise AssertionError("subclasses of CallerRequest must implement about")
 
     def begin(self) -> None:
-        """On the I/O thread, as the first step."""
+        """Submit the request. Runs on the I/O thread."""
         self._dispatcher.submit(self, self._dispatcher.clock() + self._timeout_s)
 
     def give_up(self) -> None:
-        """On the I/O thread: the caller was interrupted. Does nothing after the result."""
+        """Withdraw the request because the caller was interrupted. Does nothing if it has already finished."""
         self._dispatcher.withdraw(self)
 
     def on_malformed(self) -> None:
         self.finish(None, replies.malformed(self.about))
 
     def on_deadline(self, unknown: bool) -> float | None:
-        trouble = self._dispatcher.trouble_of(self)
+        failure_info = self._dispatcher.failure_of(self)
         self.finish(
-            None, replies.unanswered(self.about, self._timeout_s, trouble, applied_unknown=unknown, undone=False)
+            None, replies.timed_out(self.about, self._timeout_s, failure_info, applied_unknown=unknown, undone=False)
         )
         return None
 
@@ -56,8 +56,8 @@ class CallerRequest(Request):
         self.finish(None, closing_error(self.about, applied_unknown=self.unknown))
 
 
-class VerbRequest(CallerRequest):
-    """Carries one operation."""
+class OperationRequest(CallerRequest):
+    """A request that executes one ``Operation``."""
 
     def __init__(self, dispatcher: Dispatcher, operation: Operation[Any], timeout_s: float) -> None:
         super().__init__(dispatcher, timeout_s)
@@ -81,15 +81,15 @@ class VerbRequest(CallerRequest):
 
 @dataclass(slots=True)
 class Operation(Generic[T]):
-    """One verb with its checked arguments.
+    """One operation with its validated arguments.
 
     Attributes:
-        about: the verb and its object, for error messages.
-        frame: what is sent.
-        read: makes the value out of an OK reply. Raises ValueError or IndexError if the reply is malformed.
-        changes: it may change something in the cluster.
-        anywhere: any node can answer it.
-        request: what carries it.
+        about: a short description of the operation, for error messages.
+        frame: the operation code and arguments to send.
+        read: converts an OK reply to the result. Raises ValueError or IndexError if the reply is malformed.
+        changes: the operation may modify the cluster's state.
+        anywhere: any node can serve the operation, not only the leader.
+        request: the request class that executes the operation.
     """
 
     about: str
@@ -97,11 +97,11 @@ class Operation(Generic[T]):
     read: Callable[[Reply], T]
     changes: bool = False
     anywhere: bool = False
-    request: type[VerbRequest] = VerbRequest
+    request: type[OperationRequest] = OperationRequest
 
 
 def nothing(reply: Reply) -> None:
-    """An OK says it all."""
+    """Ignore the reply. This is the ``read`` function of operations that have no result."""
 
 
 STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
@@ -123,19 +123,21 @@ def revoke(name: bytes, slot: int | None, token: int | None, force: bool) -> Ope
 
 
 def newest_event(watch_id: bytes) -> Operation[int]:
-    """A watch that asks only for the number of the newest event."""
+    """Return the operation that fetches the sequence number of the latest event."""
     return Operation("watch", (int(Op.WATCH), watch_id, b"", None, False), position)
 
 
 def member(value: object) -> str:
-    """A node's id: its advertised address in canonical form."""
+    """Validate a node id, which is the node's advertised address, and return its canonical form."""
     if not isinstance(value, str):
-        raise UsageError(f"a node is named by its address, a str, not {type(value).__name__}", "give host:port")
+        raise UsageError(
+            f"a node's address must be a string, not {type(value).__name__}", "pass the address as host:port"
+        )
     return str(Address.parse(value, what="node"))
 
 
 def change_members(node_id: object, add: bool, change_id: bytes) -> Operation[None]:
-    """``change_id`` stays the same in every retry, so that the change is made once."""
+    """Return the operation that adds or removes a member. ``change_id`` makes retries idempotent."""
     verb, code = ("add", Op.MEMBER_ADD) if add else ("remove", Op.MEMBER_REMOVE)
     address = member(node_id)
     return Operation(f"members {verb} {address}", (int(code), address, change_id), nothing, changes=True)
@@ -147,12 +149,15 @@ def transfer(to: object) -> Operation[None]:
 
 
 def leases(prefix: bytes, after: tuple[bytes, int]) -> Operation[Page[LeaseInfo]]:
-    """A page of live leases, by name and slot. Every raft leader can go on after the last name."""
+    """Return the operation that fetches one page of active leases, ordered by name and slot.
+
+    The cursor is the last name and slot, so the listing can continue after a leader change.
+    """
 
     def read(reply: Reply) -> Page[LeaseInfo]:
         rows, more, waiting = lease_page(reply)
         last = (rows[-1].name.encode("ascii"), rows[-1].slot) if rows else after
-        # A generator, so that the caller's thread decodes the metadata.
+        # Return a generator, so that the metadata is decoded on the calling thread instead of the I/O thread.
         return (row.info(*waiting.get(row.name, ())) for row in rows if row.live), last if more else None
 
     return Operation("leases", (int(Op.LEASES), prefix, *after, LEASES_PAGE_MAX), read)

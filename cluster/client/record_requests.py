@@ -1,6 +1,7 @@
-"""Reads and writes of records.
+"""Requests that read and write records.
 
-The log decides whether a writer is fenced, never the client. A write keeps one id in every retry, so it is applied once at most.
+The lease table, not the client, decides whether a writer is fenced. A write uses the same id for all its retries, so it
+is applied at most once.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any
 
 from tenure.cluster.client import replies
 from tenure.cluster.client.link.dispatcher import Dispatcher
-from tenure.cluster.client.operations import Operation, VerbRequest
+from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.backend import Write
@@ -18,14 +19,18 @@ from tenure.core.errors import CoordinationError, fenced_error, version_error
 from tenure.core.values import Record
 
 
-class WriteRequest(VerbRequest):
-    """One write. A retry also carries ``known``, the newest number that this client had seen before the write."""
+class WriteRequest(OperationRequest):
+    """Writes or deletes one record.
+
+    A retry also sends ``known``, the highest token or version that this client had seen before the write. The cluster
+    uses it to tell whether it still remembers the first attempt.
+    """
 
     def __init__(self, dispatcher: Dispatcher, operation: Operation[Any], timeout_s: float) -> None:
         super().__init__(dispatcher, operation, timeout_s)
-        # Both kinds of writes end with the writer's name, its token, and the version that it expects.
+        # Both put and delete frames end with the writer's lease name, its token and the expected version.
         self._writer = operation.frame[-3:]
-        # The write gets a larger version than every number that the cluster gave out before.
+        # The write will get a version higher than any token or version that the cluster has issued so far.
         self._known = max(dispatcher.newest_number, self._writer[1], self._writer[2] or 0)
 
     def operation(self, now: float) -> Sequence[Any]:
@@ -50,8 +55,8 @@ class WriteRequest(VerbRequest):
         return replies.refusal(reply, self.about)
 
     def on_deadline(self, unknown: bool) -> float | None:
-        trouble = self._dispatcher.trouble_of(self)
-        self.finish(None, replies.unwritten(self.about, self._timeout_s, trouble, applied_unknown=unknown))
+        failure_info = self._dispatcher.failure_of(self)
+        self.finish(None, replies.write_timed_out(self.about, self._timeout_s, failure_info, applied_unknown=unknown))
         return None
 
 
@@ -65,7 +70,7 @@ def read(dispatcher: Dispatcher, key: bytes) -> Operation[Record | None]:
         if len(reply) == 2:
             return None
         if type(reply[4]) is not bytes:
-            raise ValueError("not a record")
+            raise ValueError("malformed record")
         return Record(reply[4], replies.number(reply, 2), replies.number(reply, 3) or None)
 
     return Operation(f"get {key.decode()!r}", (int(Op.RECORD_GET), key), record)

@@ -1,4 +1,4 @@
-"""Records by prefix: listed page by page, and watched."""
+"""Lists and watches the records under a key prefix."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _GONE: Final = 2
 
 def _item(key: bytes, version: int, token: int, value: bytes) -> tuple[str, Record]:
     if type(value) is not bytes or type(version) is not int or type(token) is not int:
-        raise ValueError("not a record")
+        raise ValueError("malformed record")
     return key.decode("ascii"), Record(value, version, token or None)
 
 
 class RecordPage:
-    """A page of a listing, out of its reply. Raises ValueError if that is malformed."""
+    """One page of a record listing, parsed from a reply. Raises ValueError if the reply is malformed."""
 
     def __init__(self, reply: Reply) -> None:
         _, _, rows, self.following, self.epoch = reply
@@ -35,11 +35,11 @@ class RecordPage:
 
 
 class RecordListing:
-    """A listing of records, in the order of their keys. It starts again under a new Raft leader.
+    """Lists records in key order, page by page. The listing restarts when the Raft leader changes.
 
     Attributes:
-        known: every write up to this version is in the listing.
-        keys: what was listed since it started.
+        known: the listing reflects every write up to this version.
+        keys: the keys listed since the last restart.
     """
 
     def __init__(self, prefix: bytes) -> None:
@@ -70,16 +70,18 @@ class RecordListing:
         return page.items
 
     def take_new(self, page: RecordPage) -> list[tuple[str, Record]]:
-        """Like ``take``, but skip the keys that the listing had already passed before it started again."""
+        """Like ``take``, but skip the keys that were already passed before the listing restarted."""
         if found := [item for item in self.take(page) if item[0] > self._last_given]:
             self._last_given = found[-1][0]
         return found
 
 
 class RecordFeed:
-    """First lists the records, then asks for changes. If the nodes do not know all changes any more, it lists them again.
+    """Lists the records under a prefix, and then follows their changes.
 
-    The versions that were handed out say what is new. So nothing is given twice, and a record that was deleted unseen is noticed.
+    If the nodes no longer have all the changes since the last poll, the feed lists the records again. It remembers the
+    version that it last returned for each key, so it never returns a change twice, and it detects deletions that it
+    missed.
     """
 
     def __init__(self, dispatcher: Dispatcher, prefix: bytes) -> None:
@@ -114,7 +116,8 @@ class RecordFeed:
         try:
             self._store(page)
         except BaseException:
-            # Ctrl-C: what is missing comes with the next listing.
+            # An interrupt such as Ctrl-C may have left the page half stored. Listing again recovers the missing
+            # changes.
             self._listing = RecordListing(self._prefix)
             raise
 
@@ -135,7 +138,7 @@ class RecordFeed:
 
 
 def _changes(reply: Reply) -> tuple[int, int, list[RecordItem]]:
-    """From which version to which, and the changes."""
+    """Parse a RECORD_WATCH reply into the first version, the last version and the changes between them."""
     items: list[RecordItem] = [
         (row[1].decode("ascii"), None) if len(row) == _GONE else _item(row[1], row[0], row[2], row[3])
         for row in reply[3]

@@ -1,12 +1,16 @@
-"""Renewal: one session for each lease time, renewed by one request, however many leases hang on it.
+"""Renews leases through sessions. All leases with the same lease time share a session, and one request renews it.
 
-A session is renewed from a third of its lease time on, while a lease or a waiting acquisition needs it. An idle
-session is left to expire. Its deadline moves only with replies whose count of revoked leases is the known one. Another count means that a
-lease has left the session. Then every lease is checked by itself, and the new deadline counts for those that are still there.
+A session is renewed after a third of its lease time, for as long as a lease or a waiting acquisition uses it. An idle
+session is left to expire.
 
-A blocked caller's thread may put its own acquisition and lease into an open session, and take them out. It does so first, and then
-looks whether the session has ended or begun a check. The I/O thread does both in the other order, so one of the two sees the other.
-Everything else runs on the I/O thread, timers too.
+Each renewal reply includes the number of revoked leases in the session. If that number is unchanged, the session's
+deadline moves forward. If it has changed, the client first checks every lease individually, and the new deadline
+applies only to those that are still held.
+
+A blocking caller's thread may add its own acquisition and lease to an open session, or remove them, without a lock. It
+makes the change first and then tests whether the session has ended or started a check. The I/O thread does these two
+steps in the opposite order, so at least one thread sees the other's change. Everything else, including the timers, runs
+on the I/O thread.
 """
 
 from __future__ import annotations
@@ -33,8 +37,8 @@ RENEW_SPREAD: Final = 0.1
 RETRY_SHARE: Final = 0.05
 
 
-class Joiner(Protocol):
-    """An acquisition of an auto-extended lease."""
+class SessionUser(Protocol):
+    """The interface that a session needs from an acquisition of an automatically renewed lease."""
 
     spec: AcquireSpec
     limit: float
@@ -44,14 +48,14 @@ class Joiner(Protocol):
     @property
     def about(self) -> str: ...
     def joined(self, session: Session) -> None:
-        """The session is open."""
+        """Called when the session is open."""
 
     def fail(self, error: CoordinationError) -> None: ...
     def on_deadline(self, unknown: bool) -> float | None: ...
 
 
 class OpenSessionRequest(Request):
-    """Opens a session. If the reply is lost, the cluster's session expires by itself, so nothing is undone."""
+    """Opens a session. A lost reply needs no cleanup, because an unused session expires by itself."""
 
     changes = False
 
@@ -75,7 +79,7 @@ class OpenSessionRequest(Request):
 
 
 class RenewSessionRequest(Request):
-    """Renews one session."""
+    """Renews a session, and with it all of the session's leases."""
 
     urgent = True
 
@@ -97,17 +101,17 @@ class RenewSessionRequest(Request):
 
 
 class Session:
-    """One session, from its opening to its end.
+    """A session that keeps this client's leases of one lease time alive.
 
     Attributes:
-        id: the cluster's number for the session. 0 until it is open.
-        deadline: until when the session certainly lives, by this process's clock.
-        leases: the live leases that hang on it.
-        waiting: the acquisitions that will join it and wait in line.
-        asking: all acquisitions under way that may be granted on it.
+        id: the id assigned by the cluster, or 0 until the session is open.
+        deadline: the time on this process's clock until which the session is certain to be alive.
+        leases: the active leases attached to the session.
+        waiting: the acquisitions that are in a wait queue and will be attached when granted.
+        asking: all pending acquisitions that may be granted on this session.
         renewed_at: when the last successful renewal was sent.
-        revoked: how many leases were revoked, as of the last check of all leases, or of the check under way.
-        ended: no lease may join any more.
+        revoked: the number of revoked leases as of the current or most recent check of all leases.
+        ended: whether the session has ended, after which no lease may be attached.
     """
 
     def __init__(self, sessions: Sessions, lease_ms: int) -> None:
@@ -118,15 +122,16 @@ class Session:
         self.id = 0
         self.deadline = 0.0
         self.leases: dict[LeaseState, None] = {}
-        self.waiting: set[Joiner] = set()
-        self.asking: set[Joiner] = set()
+        self.waiting: set[SessionUser] = set()
+        self.asking: set[SessionUser] = set()
         self.ended = False
-        # Expired leases that the holder has not released, each with the time at which it would have ended without the session.
+        # Expired leases that the holder has not released, mapped to the time at which each would have expired in the
+        # cluster without the session.
         self._lost: dict[LeaseState, float] = {}
         self.renewed_at = 0.0
         self.revoked = 0
         self._checked_revoked = 0
-        self._joining: list[Joiner] = []
+        self._joining: list[SessionUser] = []
         self._open: OpenSessionRequest | None = None
         self._renewal: RenewSessionRequest | None = None
         self._timer: Timer | None = None
@@ -138,17 +143,17 @@ class Session:
 
     @property
     def renewing(self) -> bool:
-        """Whether the session will live on: a lease hangs on it, or an acquisition may soon be granted on it."""
+        """Whether the session is still in use: it has a lease, or a pending acquisition may soon add one."""
         return bool(self.leases or self.waiting or self.asking) and not self.ended
 
     @property
-    def run_out(self) -> bool:
-        """Whether the session is idle and has expired, as far as this client knows."""
+    def expired(self) -> bool:
+        """Whether the session is unused and has expired according to this client's clock."""
         return self.id != 0 and self.deadline <= self._dispatcher.clock() and not self.renewing
 
     # Opening.
 
-    def join(self, acquisition: Joiner) -> None:
+    def join(self, acquisition: SessionUser) -> None:
         if self.id:
             acquisition.joined(self)
             return
@@ -159,15 +164,15 @@ class Session:
         elif acquisition.limit < self._open.deadline:
             self._dispatcher.extend(self._open, acquisition.limit)
 
-    def admits(self, acquisition: Joiner) -> bool:
-        """``join`` for a caller's thread. Returns False unless the session is open and lives."""
+    def admits(self, acquisition: SessionUser) -> bool:
+        """Join from a calling thread. Returns False unless the session is open and has not expired."""
         self.asking.add(acquisition)
         if self._dispatcher.clock() < self.deadline and not self.ended:
             return True
         self.asking.discard(acquisition)
         return False
 
-    def leave(self, acquisition: Joiner) -> None:
+    def leave(self, acquisition: SessionUser) -> None:
         if acquisition in self._joining:
             self._joining.remove(acquisition)
 
@@ -190,13 +195,16 @@ class Session:
             acquisition.fail(replies.refusal(reply, acquisition.about))
 
     def late(self) -> float | None:
-        """Some acquisitions are out of time. Returns the deadline of the next one, or None if nobody waits for the session any more."""
+        """Fail the acquisitions that timed out while waiting for the session to open.
+
+        Returns the next deadline, or None if no acquisition is still waiting.
+        """
         now = self._dispatcher.clock()
         late = [acquisition for acquisition in self._joining if acquisition.limit <= now]
         self._joining = [acquisition for acquisition in self._joining if acquisition.limit > now]
         for acquisition in late:
             if self._open is not None:
-                # The limit that refused the session also stopped the acquisition.
+                # Report the limit that blocked the session as the reason why the acquisition failed.
                 acquisition.reached = self._open.reached
             acquisition.on_deadline(acquisition.unknown)
         if self._joining:
@@ -206,52 +214,61 @@ class Session:
         self._sessions.forget(self)
         return None
 
-    # Leases come and go.
+    # Attaching and detaching leases.
 
     def attach(self, lease: LeaseState) -> None:
-        """From any thread. ``watch`` must follow."""
+        """Attach a lease, from any thread. ``watch`` must be called afterward."""
         if not self.leases:
-            # The grant also renewed the session. That may have been a while ago. Not in ``watch``: by then the lease may be extended.
+            # The grant also renewed the session, so derive the renewal time from the lease's deadline. This cannot wait
+            # until ``watch``, because the lease may have been extended by then.
             self.renewed_at = max(self.renewed_at, counted_from(lease.own_deadline, self.lease_ms))
         lease.session = self
         self.leases[lease] = None
 
     def watch(self, lease: LeaseState) -> None:
-        """Set the timers that an attached lease needs."""
+        """Start the renewal and expiry timers for an attached lease."""
         self._arm_renewal()
         if self._loss_timer is not None and lease.deadline() < self._loss_at:
-            # The timer was set for leases that were extended beyond the session's own deadline.
+            # The timer fires too late for this lease, because it was set for leases that were extended beyond the
+            # session's deadline.
             self._loss_timer.cancel()
             self._loss_timer = None
         self._arm_loss()
 
     def detach(self, lease: LeaseState) -> None:
-        """From any thread."""
+        """Detach a lease. Safe to call from any thread."""
         if self.leases.pop(lease, lease) is lease:
             return
         if lease.reason in TIMED_OUT:
             self._lost[lease] = self._dispatcher.expiry(lease.longest_ms)
-        self.rest_if_idle()
+        self.pause_if_idle()
 
-    def stand_in_line(self, acquisition: Joiner) -> None:
+    def add_waiter(self, acquisition: SessionUser) -> None:
         self.waiting.add(acquisition)
         self._arm_renewal()
 
-    def step_out(self, acquisition: Joiner) -> None:
-        """The acquisition was granted or given up. A lease that it got is attached before this. From any thread."""
+    def remove_acquisition(self, acquisition: SessionUser) -> None:
+        """Remove an acquisition that was granted or abandoned. Safe to call from any thread.
+
+        If it was granted, attach its lease first so that the session does not appear idle.
+        """
         self.waiting.discard(acquisition)
         self.asking.discard(acquisition)
-        self.rest_if_idle()
+        self.pause_if_idle()
 
-    def rest_if_idle(self) -> None:
-        """A caller's thread leaves this to the next beat. To wake the I/O thread would send its next request that way, too."""
+    def pause_if_idle(self) -> None:
+        """Stop renewing the session if nothing uses it.
+
+        A calling thread defers this to the I/O thread's next periodic timer. Waking the I/O thread now would force the
+        caller's next request off the fast path.
+        """
         if not self._dispatcher.on_thread:
-            self._dispatcher.ensure_beat()
+            self._dispatcher.schedule_catch_up()
         elif not self.leases and not self.waiting:
-            self._rest()
+            self._pause()
 
-    def _rest(self) -> None:
-        """Nothing needs the session: stop its timers and its renewal."""
+    def _pause(self) -> None:
+        """Cancel the timers and any pending renewal of an unused session."""
         for timer in (self._timer, self._loss_timer):
             if timer is not None:
                 timer.cancel()
@@ -261,7 +278,10 @@ class Session:
             self._renewal = None
 
     def end(self, reason: LossReason) -> None:
-        """End the session, and with it all its leases. A session that is not open yet goes on: the next raft leader will open it."""
+        """End the session and all its leases.
+
+        A session that is not open yet is unaffected, because the next Raft leader will open it.
+        """
         if self.ended or not self.id:
             return
         self.ended = True
@@ -270,7 +290,7 @@ class Session:
             logger.warning("session.ended session=%d leases=%d reason=%s", self.id, len(self.leases), reason)
         for lease in list(self.leases):
             self._held.lose(lease, reason)
-        self._rest()
+        self._pause()
 
     # Renewing.
 
@@ -286,12 +306,12 @@ class Session:
     def _renew(self) -> None:
         self._timer = None
         self._renewal = RenewSessionRequest(self)
-        # The dispatcher repeats the request, across connections and raft leaders, until no lease is left to be saved.
+        # The dispatcher retries across connections and leader changes until all of the session's leases have expired.
         self._dispatcher.submit(
-            self._renewal, max(self._horizon(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE)
+            self._renewal, max(self._last_deadline(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE)
         )
 
-    def _horizon(self) -> float:
+    def _last_deadline(self) -> float:
         return max([self.deadline, *(lease.own_deadline for lease in list(self.leases))])
 
     def renewed(self, reply: Reply, base: float) -> None:
@@ -315,24 +335,25 @@ class Session:
             self._arm_renewal()
 
     def _free_lost(self) -> None:
-        """Free expired leases, which live on in the cluster with the session. Their work may still be ending, so each gets the time that
-        it would have had without the session.
+        """Free leases that have expired locally but that the session still keeps alive in the cluster.
+
+        Their holders may still be stopping, so each lease is kept until it would have expired without the session.
         """
         now = self._dispatcher.clock()
         for lease in [lease for lease, until in list(self._lost.items()) if until <= now]:
             del self._lost[lease]
-            if not lease.given_back:
+            if not lease.released_by_holder:
                 abandon = AbandonRequest(self._dispatcher, lease.acq_id, [lease.name], lease.lease_ms, self)
                 self._dispatcher.submit_background(abandon, self._dispatcher.expiry(lease.longest_ms))
 
     def renewal_failed(self) -> None:
-        """There was no reply, or a strange one. Try again soon, while there is something to save."""
+        """Retry soon after a renewal that timed out or got an unexpected reply, if the session is still in use."""
         self._renewal = None
         self._arm_renewal(pause_s=self.lease_ms / 1000 * RETRY_SHARE)
 
     def _recheck(self, deadline: float, revoked: int) -> None:
         if self._checks:
-            # The checks under way store the older count, so the next renewal finds a difference again.
+            # A check is already running. It stores the older count, so the next renewal will trigger another check.
             return
         self._next_deadline, self.revoked, self._all_checked = deadline, revoked, True
         leases = list(self.leases)
@@ -359,35 +380,38 @@ class Session:
         else:
             self.revoked = self._checked_revoked
 
-    # The end of time.
+    # Detecting expiry.
 
     def _arm_loss(self) -> None:
         if self._loss_timer is None and self.leases:
             self._loss_at = self._loss_due()
             self._loss_timer = self._dispatcher.call_later(
-                max(0.0, self._loss_at - self._dispatcher.clock()), self._look
+                max(0.0, self._loss_at - self._dispatcher.clock()), self._check_expiry
             )
 
     def _loss_due(self) -> float:
-        """The earliest time at which a lease can be over. While the session lives, that is its deadline, without a look at each lease."""
+        """Return the earliest time at which a lease can expire.
+
+        While the session is alive, this is the session's deadline, which avoids scanning every lease.
+        """
         now = self._dispatcher.clock()
         if self.deadline > now:
             return self.deadline
         return min((lease.own_deadline for lease in list(self.leases)), default=now)
 
-    def _look(self) -> None:
+    def _check_expiry(self) -> None:
         self._loss_timer = None
         if self._dispatcher.clock() >= self.deadline:
             for lease in list(self.leases):
-                if lease.spent():
+                if lease.can_forget():
                     self._held.lose(lease, LossReason.EXPIRED)
         self._arm_loss()
 
-    def look_now(self) -> None:
-        """The clock has jumped, so timers may be late."""
+    def check_after_clock_jump(self) -> None:
+        """Check for expired leases and reset the timers after a clock jump."""
         if self._loss_timer is not None:
             self._loss_timer.cancel()
-        self._look()
+        self._check_expiry()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -395,33 +419,34 @@ class Session:
 
 
 class Sessions(LinkListener):
-    """The sessions of one client, by lease time."""
+    """The sessions of one client, keyed by lease time."""
 
     def __init__(self, dispatcher: Dispatcher, held: HeldLeases) -> None:
         self.dispatcher = dispatcher
         self.held = held
         self._by_lease_ms: dict[int, Session] = {}
 
-    def join(self, acquisition: Joiner) -> None:
-        """Give the acquisition a session of its lease time. Open one if there is none."""
+    def join(self, acquisition: SessionUser) -> None:
+        """Add the acquisition to the session for its lease time, opening a new session if needed."""
         lease_ms = acquisition.spec.lease_ms
         session = self.of(acquisition)
         if session is not None:
-            # A retry is no reason to keep the session that the acquisition used before.
+            # Do not let a retried acquisition keep its previous, expired session in use.
             session.asking.discard(acquisition)
-        if session is None or session.run_out:
+        if session is None or session.expired:
             for idle in self.all():
-                if idle.run_out:
-                    # The cluster may still know it, but a new session costs no more than a refusal.
+                if idle.expired:
+                    # The cluster may still have this session, but opening a new one costs no more than being rejected
+                    # on the old one.
                     idle.end(LossReason.SESSION_ENDED)
             session = self._by_lease_ms[lease_ms] = Session(self, lease_ms)
         session.join(acquisition)
 
-    def of(self, acquisition: Joiner) -> Session | None:
-        """The session for the acquisition's lease time. From any thread."""
+    def of(self, acquisition: SessionUser) -> Session | None:
+        """Return the session for the acquisition's lease time, if any. Safe to call from any thread."""
         return self._by_lease_ms.get(acquisition.spec.lease_ms)
 
-    def leave(self, acquisition: Joiner) -> None:
+    def leave(self, acquisition: SessionUser) -> None:
         session = self.of(acquisition)
         if session is not None:
             session.leave(acquisition)
@@ -442,11 +467,11 @@ class Sessions(LinkListener):
 
     def catch_up(self) -> None:
         for session in self.all():
-            session.rest_if_idle()
+            session.pause_if_idle()
 
     def time_jumped(self) -> None:
         for session in self.all():
-            session.look_now()
+            session.check_after_clock_jump()
 
     def cluster_changed(self) -> None:
         self.end_all(LossReason.CLUSTER_CHANGED)

@@ -1,4 +1,4 @@
-"""What replies mean to a caller. All exceptions of the client begin here."""
+"""Parses replies, and converts rejections and timeouts into the exceptions that callers see."""
 
 from __future__ import annotations
 
@@ -10,36 +10,38 @@ from tenure.core.errors import CoordinationError, Indeterminate, ProtocolError, 
 
 Reply = list[Any]
 
-# These replies settle nothing: the client sends the same operation again.
-ASK_AGAIN = frozenset(
+# These statuses are not final, so the client retries the operation.
+RETRYABLE = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
 _REFUSED_HINT = (
     "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
 )
-# Hints for limits of the raft leader that need another remedy than asking for less at once.
+# Hints for the Raft leader's limits that sending fewer concurrent requests would not fix.
 _REACHED_HINTS = {
-    "SESSIONS_PER_CONNECTION_MAX": "use fewer lease times with auto_extend: each has a session of its own, until it runs out",
+    "SESSIONS_PER_CONNECTION_MAX": (
+        "use fewer distinct lease times with auto_extend, because each one keeps a session open until it expires"
+    ),
 }
-_INVALID_HINT = "the two sides may be of different versions"
+_INVALID_HINT = "check that the client and the nodes run compatible versions of tenure"
 
 
 Grant = tuple[int, int, int, bool]
-"""Token, slot, remaining milliseconds, and whether the lease is revoked."""
+"""The token, the slot, the remaining time in milliseconds, and whether the lease is revoked."""
 
 
 class MalformedReplyError(ValueError):
-    """A reply does not follow the protocol."""
+    """A reply violates the protocol."""
 
 
-class Trouble(NamedTuple):
-    """Why no reply came, for each address.
+class FailureInfo(NamedTuple):
+    """The reason why a request got no final reply.
 
     Attributes:
-        text: what went wrong, for people.
-        kind: the type of error, if all nodes refused this client for the same reason.
-        reached: the limit for which the raft leader refused the request, or empty.
+        text: a readable description of what went wrong at each address.
+        kind: the exception type, if all nodes rejected this client with the same type.
+        reached: the name of the limit that made the Raft leader reject the request, or empty.
     """
 
     text: str
@@ -47,116 +49,127 @@ class Trouble(NamedTuple):
     reached: str = ""
 
 
-def _whole(value: Any) -> int:
+def _non_negative(value: Any) -> int:
     if type(value) is not int or value < 0:
-        raise MalformedReplyError("not a whole number")
+        raise MalformedReplyError("expected a non-negative integer")
     return value
 
 
 def malformed(about: str) -> ProtocolError:
-    return ProtocolError(f"{about}: the answer is not one of this protocol", _INVALID_HINT, applied="unknown")
+    return ProtocolError(f"{about}: the node sent a malformed reply", _INVALID_HINT, applied="unknown")
 
 
 def grants(reply: Reply, count: int, *, many: bool) -> list[Grant]:
-    """The leases of an OK reply. Raises MalformedReplyError if it is malformed."""
+    """Return the grants in an OK reply. Raises MalformedReplyError if the reply is malformed."""
     rows = reply[1] if many else [reply[1:]]
     if type(rows) is not list or len(rows) != count:
-        raise MalformedReplyError("not as many grants as names")
+        raise MalformedReplyError("the number of grants differs from the number of names")
     found = []
     for row in rows:
         if type(row) is not list or len(row) < 4:
-            raise MalformedReplyError("not a grant")
-        found.append((_whole(row[0]), _whole(row[1]), _whole(row[2]), bool(row[3])))
+            raise MalformedReplyError("malformed grant")
+        found.append((_non_negative(row[0]), _non_negative(row[1]), _non_negative(row[2]), bool(row[3])))
     return found
 
 
 def number(reply: Reply, at: int) -> int:
-    """One whole number of a reply. Raises MalformedReplyError if there is none."""
+    """Return the non-negative integer at index ``at``. Raises MalformedReplyError if there is none."""
     if len(reply) <= at:
-        raise MalformedReplyError("the answer is too short")
-    return _whole(reply[at])
+        raise MalformedReplyError("the reply is too short")
+    return _non_negative(reply[at])
 
 
 def _answered(error: CoordinationError) -> CoordinationError:
-    """Mark an error that is no outage, although it has the same type: the raft group replied."""
+    """Mark an error as a reply from the Raft group, to distinguish it from an outage with the same exception type."""
     error.answered = True
     return error
 
 
 def refusal(reply: Reply, about: str) -> CoordinationError:
-    """The error for a reply that refuses for good. The operation was not applied."""
+    """Return the exception for a final rejection. The operation was not applied."""
     status = reply[0]
     detail = reply[1] if len(reply) > 1 else ""
     if status == Status.NOT_YET:
         wait_s = detail / 1000 if isinstance(detail, int) else 0.0
-        text = f"{about}: nothing is granted yet, holders from before the restore may still run"
-        return _answered(Unavailable(text, f"grants begin in {wait_s:.1f} s"))
+        text = (
+            f"{about}: no leases are granted yet, because the cluster was restored and earlier holders may still be "
+            "running"
+        )
+        return _answered(Unavailable(text, f"try again in {wait_s:.1f} s"))
     if status == Status.LIMIT:
         limit = next((limit.name for limit in LimitCode if limit == detail), detail)
-        hint = "release or delete something first, or use several clusters"
-        return _answered(Unavailable(f"{about}: the cluster is at its limit {limit}", hint))
+        hint = "release leases or delete records first, or split the load across several clusters"
+        return _answered(Unavailable(f"{about}: the cluster has reached its limit {limit}", hint))
     if status == Status.REFUSED and len(reply) >= 4 and isinstance(detail, str) and isinstance(reply[2], str):
         return (Unavailable if reply[3] else UsageError)(f"{about}: {detail}", reply[2])
     if status == Status.BAD_REQUEST:
         if isinstance(detail, str) and "admin" in detail:
             return UsageError(f"{about}: {detail}", "connect with the admin role")
-        return ProtocolError(f"{about}: the node refused the request: {detail}", _INVALID_HINT)
+        return ProtocolError(f"{about}: the node rejected the request: {detail}", _INVALID_HINT)
     if status == Status.INVALID:
-        return ProtocolError(f"{about}: the cluster refused argument {detail}", _INVALID_HINT)
+        return ProtocolError(f"{about}: the cluster rejected argument {detail} as invalid", _INVALID_HINT)
     return malformed(about)
 
 
-def unanswered(
-    about: str, timeout_s: float, trouble: Trouble, *, applied_unknown: bool, undone: bool
+def timed_out(
+    about: str, timeout_s: float, failure_info: FailureInfo, *, applied_unknown: bool, undone: bool
 ) -> CoordinationError:
-    """The error for an operation whose time is over.
+    """Return the exception for an operation that timed out.
 
     Args:
-        about: the verb and the name.
-        timeout_s: for how long the client tried.
-        trouble: why there was no reply.
+        about: a short description of the operation.
+        timeout_s: how long the client tried, in seconds.
+        failure_info: why there was no final reply.
         applied_unknown: the operation was sent and may have been applied.
-        undone: the client undoes it in the background.
+        undone: the client is undoing the operation in the background.
     """
-    why = f" ({trouble.text})" if trouble.text else ""
+    why = f" ({failure_info.text})" if failure_info.text else ""
     if applied_unknown:
         hint = (
-            "the client is undoing it in the background; try again" if undone else "try again: the same call settles it"
+            "the client is undoing it in the background; try again"
+            if undone
+            else "try again; it is safe to repeat the same call"
         )
-        error = Indeterminate(f"{about}: it may have happened, no answer came within {timeout_s:g} s{why}", hint)
-        return _answered(error) if trouble.reached else error
-    if trouble.kind is not None:
-        return trouble.kind(f"{about}: refused{why}", _REFUSED_HINT)
-    if trouble.reached:
-        hint = _REACHED_HINTS.get(trouble.reached, "send fewer requests at once, or try later")
-        text = f"{about}: refused for {timeout_s:g} s: {trouble.reached} is reached"
-        return _answered(Unavailable(text, f"it did not happen; {hint}"))
+        text = f"{about}: no reply within {timeout_s:g} s, so the operation may or may not have been applied{why}"
+        error = Indeterminate(text, hint)
+        return _answered(error) if failure_info.reached else error
+    if failure_info.kind is not None:
+        return failure_info.kind(f"{about}: the nodes refused the connection{why}", _REFUSED_HINT)
+    if failure_info.reached:
+        hint = _REACHED_HINTS.get(failure_info.reached, "send fewer concurrent requests, or try again later")
+        text = f"{about}: rejected for {timeout_s:g} s because the limit {failure_info.reached} is reached"
+        return _answered(Unavailable(text, f"the operation was not applied; {hint}"))
     return Unavailable(
-        f"{about}: no raft leader with a majority answered within {timeout_s:g} s{why}",
-        "it did not happen; check that a majority of the nodes runs and can be reached (at the very first start, all of them)",
+        f"{about}: no Raft leader with a majority responded within {timeout_s:g} s{why}",
+        "the operation was not applied; check that a majority of the nodes is running and reachable "
+        "(all nodes, when the group starts for the first time)",
     )
 
 
-_READ_IT = "read the record to see; a version that you expect makes a second write harmless"
+_READ_RECORD_HINT = "read the record to find out; passing expected_version makes it safe to repeat a write"
 
 
 def forgotten(about: str) -> Indeterminate:
     return Indeterminate(
-        f"{about}: it may have happened, and so many writes followed that the cluster does not remember", _READ_IT
+        f"{about}: the write may or may not have been applied; its reply was lost, and the cluster has processed "
+        "too many writes since then to remember it",
+        _READ_RECORD_HINT,
     )
 
 
-def unwritten(about: str, timeout_s: float, trouble: Trouble, *, applied_unknown: bool) -> CoordinationError:
-    """The error for a write of a record whose time is over."""
-    error = unanswered(about, timeout_s, trouble, applied_unknown=applied_unknown, undone=False)
-    return Indeterminate(error.detail, _READ_IT) if isinstance(error, Indeterminate) else error
+def write_timed_out(
+    about: str, timeout_s: float, failure_info: FailureInfo, *, applied_unknown: bool
+) -> CoordinationError:
+    """Return the exception for a record write that timed out."""
+    error = timed_out(about, timeout_s, failure_info, applied_unknown=applied_unknown, undone=False)
+    return Indeterminate(error.detail, _READ_RECORD_HINT) if isinstance(error, Indeterminate) else error
 
 
-def unreachable(endpoints: Sequence[str], timeout_s: float, trouble: Trouble) -> CoordinationError:
-    """The error for a first contact that failed."""
-    if trouble.kind is not None:
-        return trouble.kind(f"no node accepted this client ({trouble.text})", _REFUSED_HINT)
+def unreachable(endpoints: Sequence[str], timeout_s: float, failure_info: FailureInfo) -> CoordinationError:
+    """Return the exception for a failed initial connection."""
+    if failure_info.kind is not None:
+        return failure_info.kind(f"no node accepted this client ({failure_info.text})", _REFUSED_HINT)
     return Unavailable(
-        f"no node could be reached within {timeout_s:g} s ({trouble.text or ', '.join(endpoints)})",
-        "check the addresses, and that the nodes run",
+        f"no node could be reached within {timeout_s:g} s ({failure_info.text or ', '.join(endpoints)})",
+        "check the addresses, and that the nodes are running",
     )

@@ -1,4 +1,4 @@
-"""Reads states, listings and the status out of replies."""
+"""Parses lease states, lease listings and node status from replies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderInfo, Leas
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One occupant of a name: see ``row`` in docs/protocol.md."""
+    """One lease as it appears in STATE and LEASES replies. See ``row`` in docs/protocol.md."""
 
     name: str
     slot: int
@@ -31,17 +31,17 @@ class Row:
 
     @classmethod
     def read(cls, fields: Sequence[Any]) -> Row:
-        """Raises ValueError if the fields are malformed."""
+        """Parse a row. Raises ValueError if the fields are malformed."""
         if (
             len(fields) < 11
             or type(fields[0]) is not bytes
             or type(fields[3]) is not bytes
             or type(fields[10]) is not bytes
         ):
-            raise ValueError("not a row")
+            raise ValueError("malformed lease row")
         numbers = (*fields[1:3], *fields[4:10])
         if not all(type(number) is int for number in numbers):
-            raise ValueError("not a row")
+            raise ValueError("malformed lease row")
         name, slot, token, node_id, remaining_ms, age_ms, lease_ms, max_leaders, session, flags, metadata = fields[:11]
         shown = node_id.decode("utf-8", "replace")
         return cls(
@@ -68,16 +68,16 @@ class Row:
 
     def info(self, waiters: int = 0, waiting: tuple[str, ...] = ()) -> LeaseInfo:
         return LeaseInfo(
-            self.name, self.slot, self.token, self.node_id, self.remaining_ms / 1000, self.age_ms / 1000, self.lease_ms / 1000,
-            self.max_leaders, self.session, bool(self.flags & RowFlag.REVOKED), read_metadata(self.metadata),
-            waiters, waiting,
+            self.name, self.slot, self.token, self.node_id, self.remaining_ms / 1000, self.age_ms / 1000,
+            self.lease_ms / 1000, self.max_leaders, self.session, bool(self.flags & RowFlag.REVOKED),
+            read_metadata(self.metadata), waiters, waiting,
         )  # fmt: skip
 
 
 def lease_rows(found: Any) -> list[Row]:
-    """Raises ValueError for anything else."""
+    """Parse a list of lease rows. Raises ValueError if it is malformed."""
     if type(found) is not list:
-        raise ValueError("not rows")
+        raise ValueError("expected a list of lease rows")
     return [Row.read(fields) for fields in found]
 
 
@@ -98,7 +98,12 @@ def group_state(name: str, reply: list[Any], wall_s: float) -> LeaderGroupState:
 
 
 class LeasePage(NamedTuple):
-    """``more``: there are other leases after the last row. ``waiting``: by name, how many wait, and who comes first."""
+    """One page of a lease listing.
+
+    Attributes:
+        more: whether more leases follow the last row.
+        waiting: for each name, the number of waiters and the node ids of the first few.
+    """
 
     rows: list[Row]
     more: bool
@@ -113,7 +118,7 @@ def lease_page(reply: list[Any]) -> LeasePage:
 def cluster_status(reply: list[Any]) -> ClusterStatus:
     fields = reply[1]
     if type(fields) is not dict:
-        raise ValueError("not a status")
+        raise ValueError("malformed status")
     cluster_id = fields.get("cluster_id", "")
     return ClusterStatus(
         cluster_id=cluster_id.hex() if isinstance(cluster_id, bytes) else str(cluster_id),
@@ -133,14 +138,14 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
 
 
 def records_share(status: Mapping[str, Any]) -> float:
-    """The share of the room for records that a node's status shows as used, by number or by size, whichever is larger."""
+    """Return the fraction of record capacity in use, by count or by size, whichever is larger."""
     return max(int(status.get("records", 0)) / RECORDS_MAX, int(status.get("record_bytes", 0)) / RECORDS_MAX_BYTES)
 
 
 def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:
     fields = reply[1]
     if type(fields) is not dict or type(fields.get("members")) is not list:
-        raise ValueError("not a status")
+        raise ValueError("malformed status")
     return tuple(
         MemberInfo(
             str(member["node_id"]), str(member["role"]), bool(member["voter"]), bool(member["connected"]),

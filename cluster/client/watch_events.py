@@ -1,4 +1,4 @@
-"""Reads the events of leases out of replies."""
+"""Parses lease events from replies."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def _reason(kind: int, detail: Any) -> str:
 
 
 def previous_lease(reply: Sequence[Any]) -> str:
-    """How the lease ended before the one that was waited for, and whose it was. For the log. Empty if the reply does not say."""
+    """Return log fields that say who held the previous lease and how it ended.
+
+    Only a grant from the wait queue includes this information. For other replies the result is an empty string.
+    """
     try:
         kind, node_id, detail = reply[5]
         how = _reason(kind, detail) if _KINDS[kind] == "released" else _KINDS[kind]
@@ -41,7 +44,7 @@ def previous_lease(reply: Sequence[Any]) -> str:
 def _event(row: Any) -> LeaseEvent:
     sequence, kind, name, slot, token, node_id, detail, time_ms, wall_ms = row
     if kind not in _KINDS or not all(type(number) is int for number in (sequence, slot, token, time_ms)):
-        raise ValueError("not an event")
+        raise ValueError("malformed event")
     return LeaseEvent(
         sequence,
         _KINDS[kind],
@@ -57,20 +60,23 @@ def _event(row: Any) -> LeaseEvent:
 
 
 def position(reply: list[Any]) -> int:
-    """The number of the newest event, from the reply to a watch that asks only for it. Raises ValueError if the reply is malformed."""
+    """Return the latest event's sequence number from a WATCH reply. Raises ValueError if it is malformed."""
     _, first, last, _ = reply
     if type(first) is not int or type(last) is not int:
-        raise ValueError("not a page of events")
+        raise ValueError("malformed event page")
     return last
 
 
 def read_page(reply: list[Any], after: int) -> tuple[list[LeaseEvent | WatchGap], int]:
-    """The items for a watch that had seen ``after``, and its new position. Raises ValueError if the reply is malformed."""
+    """Return the events that follow sequence number ``after``, and the watch's new position.
+
+    The list starts with a ``WatchGap`` if events were missed. Raises ValueError if the reply is malformed.
+    """
     _, first, last, rows = reply
     if type(first) is not int or type(last) is not int or type(rows) is not list:
-        raise ValueError("not a page of events")
-    told: list[LeaseEvent | WatchGap] = []
+        raise ValueError("malformed event page")
+    items: list[LeaseEvent | WatchGap] = []
     if first != after + 1:
-        told.append(WatchGap(after, first - 1))
-    told.extend(map(_event, rows))
-    return told, last
+        items.append(WatchGap(after, first - 1))
+    items.extend(map(_event, rows))
+    return items, last

@@ -1,4 +1,7 @@
-"""The requests of watches. Each waits at the raft leader until there is an event. After a lost connection it is sent again."""
+"""Long-poll requests for watches.
+
+The Raft leader holds each request until there is an event. If the connection is lost, the request is sent again.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +17,18 @@ from tenure.cluster.client.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import closing_error
 
-# A watch has no deadline. Its timeout is reset this often.
+# A watch never times out. Every request needs a deadline, so the watch extends its own by this much each time.
 ROUND_S: Final = 3600.0
 CANCEL_S: Final = 1.0
 
 
 class WatchRequest(Request):
-    """Asks for the next items. The waiter gets what ``read`` makes of the reply, or None when the watch was closed.
+    """Waits for the next events or record changes.
+
+    The result is ``read(reply)``, or None if the watch was closed.
 
     Args:
-        watch_id: ends the wait, if ``frame`` has it.
+        watch_id: the id with which the request is cancelled. This works only if ``frame`` contains the same id.
     """
 
     changes = False
@@ -64,7 +69,7 @@ class WatchRequest(Request):
         self.finish(None, closing_error("watch"))
 
     def give_up(self) -> None:
-        """Nobody wants the events any more."""
+        """Cancel the watch, because the caller no longer wants its events."""
         dispatcher, sent = self._dispatcher, self.state is RequestState.SENT
         dispatcher.withdraw(self)
         if sent and not dispatcher.closing:
@@ -72,7 +77,7 @@ class WatchRequest(Request):
         self.finish(None)
 
     def close(self) -> None:
-        """The client closes."""
+        """Fail the watch, because the client is closing."""
         self._dispatcher.withdraw(self)
         self.on_stopped()
 
@@ -82,7 +87,7 @@ class WatchRequest(Request):
 
 
 def lease_events(dispatcher: Dispatcher, prefix: bytes, after: int, extended: bool) -> WatchRequest:
-    """Ask for the events after ``after``. The waiter gets a ``Page``."""
+    """Return a request for the events after sequence number ``after``. Its result is a ``Page``."""
     watch_id = dispatcher.new_id()
     frame = (int(Op.WATCH), watch_id, prefix, after, extended)
     return WatchRequest(dispatcher, watch_id, frame, lambda reply: read_page(reply, after))

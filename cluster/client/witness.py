@@ -1,6 +1,9 @@
-"""A dead process frees its names at once: another process of its machine tells the raft leader. A dead raft leader is replaced as soon.
+"""Reports dead processes on this machine to the Raft group, so that failover does not wait for a timeout.
 
-``docs/guarantees.md`` has the rule. The kernel's part is in ``src/tenure/core/runtime/processes.py``.
+When a client dies, another process on the same machine notifies the Raft leader, which frees the client's leases
+immediately. When the Raft leader itself dies, the same kind of report triggers an election.
+
+``docs/guarantees.md`` describes the guarantee, and ``src/tenure/core/runtime/processes.py`` implements the detection.
 """
 
 from __future__ import annotations
@@ -15,19 +18,19 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
-from tenure.core.runtime.processes import Neighbours
+from tenure.core.runtime.processes import ProcessMonitor
 
 logger = logging.getLogger(__name__)
 
-# If no raft leader is found for so long, the leases run out by themselves.
+# Stop retrying a report after this long without a Raft leader. The leases then expire normally.
 REPORT_S: Final = 60.0
-# From its first raft leader on, a group has no id for a moment.
+# The first retry delay while a new group has elected a leader but has no cluster id yet.
 FORMING_S: Final = 0.01
 ANSWER_S: Final = 5.0
 
 
 class ClientEndedRequest(Request):
-    """Reports that the process of a client has ended, and all that it had started."""
+    """Reports that a client's process has exited, along with all of its child processes."""
 
     background = True
     urgent = True
@@ -44,7 +47,7 @@ class ClientEndedRequest(Request):
 
 
 class NodeEndedRequest(Request):
-    """Reports to any node that the process of another node has ended."""
+    """Reports to any node that another node's process has exited."""
 
     anywhere = True
     background = True
@@ -57,7 +60,7 @@ class NodeEndedRequest(Request):
 
 
 class ClusterIdRequest(Request):
-    """Asks for the cluster's id. A group that has just been formed has none yet."""
+    """Fetches the cluster id, which the handshake does not provide while the group is still forming."""
 
     changes = False
     anywhere = True
@@ -74,7 +77,7 @@ class ClusterIdRequest(Request):
 
 
 class Witness(LinkListener):
-    """Meets the other processes of this machine that use the same cluster, and reports those that die."""
+    """Watches the other processes on this machine that use the same cluster, and reports those that die."""
 
     def __init__(self, env: Env, dispatcher: Dispatcher) -> None:
         self._env = env
@@ -82,10 +85,10 @@ class Witness(LinkListener):
         self._own_ids: list[bytes] = []
         self._cluster_id = b""
         self._forming_s = FORMING_S
-        self._neighbours: Neighbours | None = None
+        self._neighbours: ProcessMonitor | None = None
 
     def register(self, own_id: bytes) -> None:
-        """Let the others report this when this process has died: the id of a client, or the boot key of a node."""
+        """Register a client id or a node's boot key, which other processes will report if this process dies."""
         self._own_ids.append(own_id)
         if self._neighbours is not None:
             self._neighbours.register(own_id)
@@ -98,7 +101,7 @@ class Witness(LinkListener):
             return
         self.stopped()
         self._cluster_id = cluster_id
-        self._neighbours = Neighbours(self._env, f"tenure-{cluster_id.hex()}", self._report)
+        self._neighbours = ProcessMonitor(self._env, f"tenure-{cluster_id.hex()}", self._report)
         for own_id in self._own_ids:
             self._neighbours.register(own_id)
 
@@ -118,4 +121,4 @@ class Witness(LinkListener):
                 self._dispatcher.submit_background(NodeEndedRequest(each), now + ANSWER_S)
             else:
                 self._dispatcher.submit_background(ClientEndedRequest(each), now + REPORT_S)
-        self._dispatcher.link.search_anew()
+        self._dispatcher.link.restart_search()

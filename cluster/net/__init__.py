@@ -1,6 +1,6 @@
-"""How nodes and clients reach each other: handshakes, connections, and the mesh of peers.
+"""The network layer of nodes and clients: handshakes, client connections, and the mesh between peers.
 
-Knows: sockets through ``ports.Env``. Must not know: what frames mean.
+It opens sockets only through ``ports.Env``. After the handshake it treats frames as opaque bytes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Connections of clients, over a socket or within a process, and how a client opens one. See ``ports.Connection``."""
+"""Client connections over a socket or in memory, and the function that opens one. See ``ports.Connection``."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from tenure.core.runtime.forks import release_after_fork
 
 logger = logging.getLogger(__name__)
 
-# Unique in this process, so that a node never confuses two connections.
+# Connection ids are unique within the process, so that a node never confuses two connections.
 _ids: Final = itertools.count(1)
 
 
 class Receiver:
-    """The receiving half of a connection. It keeps data and the end of the connection until the owner has set the callbacks.
+    """The receiving side of a connection. It buffers data and the close event until the owner sets its callbacks.
 
     Attributes:
-        id: unique in this process.
-        hello: the dialer's hello, at both ends.
-        reason: why the connection was closed; None while it is open. Nothing is delivered once it is set.
+        id: a number that is unique within this process.
+        hello: the hello of the side that opened the connection. It is the same at both ends.
+        reason: why the connection was closed, or None while it is open. No data is delivered once it is set.
     """
 
     heard_at: float
@@ -85,7 +85,7 @@ class Receiver:
 
 
 class SocketConnection(ClientTraffic, Receiver, Stream):
-    """A connection over a socket. A node's connections share a ``budget``; a client's own has none."""
+    """A connection over a socket. A node's connections share a memory ``budget``; the client side has none."""
 
     def __init__(
         self,
@@ -105,14 +105,14 @@ class SocketConnection(ClientTraffic, Receiver, Stream):
 
     def shed(self, reason: str) -> None:
         self.close(reason, abort=True)
-        # It may have been closed before, and still be sending the rest.
+        # Abort explicitly, because an already closed connection may still be flushing its buffer.
         self.transport.abort()
 
     def unsent(self) -> int:
         return self.transport.get_write_buffer_size() if self.reason is None else 0
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # Not in ``ended``: data that waits to be sent takes memory until the socket is gone.
+        # Release the budget here rather than in ``ended``, because unsent data uses memory until the socket is gone.
         if self._budget is not None:
             self._budget.forget(self)
         super().connection_lost(exc)
@@ -124,10 +124,10 @@ class SocketConnection(ClientTraffic, Receiver, Stream):
 
 
 class SharedConnection(Receiver):
-    """A client's own connection, over a socket that a caller's thread may use by itself: see ``SharedSocket.ask``.
+    """A client connection whose socket calling threads can use directly. See ``SharedSocket.ask``.
 
     Raises:
-        OSError: this system cannot share the socket. It stays as it was.
+        OSError: this system does not support sharing the socket. ``plain`` remains usable.
     """
 
     def __init__(self, env: Env, hello: Hello, plain: SocketConnection) -> None:
@@ -141,7 +141,7 @@ class SharedConnection(Receiver):
         self._writing = False
         self.heard_at = env.clock()
         self.reason: str | None = None
-        # Only the original descriptor closes. The connection lives on.
+        # This closes only the original descriptor. The connection stays open through the duplicate.
         plain.reason = "handed over"
         plain.transport.abort()
         self._early += plain._early
@@ -169,7 +169,9 @@ class SharedConnection(Receiver):
             self.close(f"connection lost: {error}")
             return
         if left > OUTPUT_BUFFER_MAX_BYTES:
-            self.close(f"more than {OUTPUT_BUFFER_MAX_BYTES} bytes wait to be sent: the other side does not read")
+            self.close(
+                f"more than {OUTPUT_BUFFER_MAX_BYTES} bytes are waiting to be sent: the other side is not reading"
+            )
         elif bool(left) is not self._writing:
             self._writing = bool(left)
             if left:
@@ -203,12 +205,12 @@ class SharedConnection(Receiver):
         if self._writing:
             self._loop.remove_writer(self._socket.fd)
         self._socket.close()
-        # Later, so that the caller does not run into its own callback.
+        # Defer the callback, so that it does not run inside the owner's own call to close.
         self._call_soon(lambda: self.on_closed(self.reason or ""))
 
 
 def shared(env: Env, hello: Hello, plain: SocketConnection) -> Connection:
-    """Return a connection that callers' threads may use by themselves. With TLS, and on some systems, it is ``plain`` itself."""
+    """Return a connection that calling threads can use directly, or ``plain`` if TLS or the system prevents that."""
     try:
         return (
             plain if plain.transport.is_closing() or plain.plain_socket is None else SharedConnection(env, hello, plain)
@@ -218,7 +220,7 @@ def shared(env: Env, hello: Hello, plain: SocketConnection) -> Connection:
 
 
 class _MemoryEnd(Receiver):
-    """One end of a connection within a process."""
+    """One end of an in-memory connection."""
 
     def __init__(self, env: Env, hello: Hello) -> None:
         super().__init__(env, hello)
@@ -239,7 +241,7 @@ class _MemoryEnd(Receiver):
         other._inbox_bytes += len(data)
         if other._inbox_bytes > OUTPUT_BUFFER_MAX_BYTES:
             other._inbox.clear()
-            self.close(f"more than {OUTPUT_BUFFER_MAX_BYTES} bytes wait to be delivered")
+            self.close(f"more than {OUTPUT_BUFFER_MAX_BYTES} bytes are waiting to be delivered")
 
     def unsent(self) -> int:
         return self.other._inbox_bytes
@@ -256,21 +258,21 @@ class _MemoryEnd(Receiver):
         if self.reason is not None:
             return
         self._end_with(reason or "closed by this side")
-        # Later than the delivery of data that was written before.
+        # Defer this, so that the other end first receives the data that was already written.
         self._call_soon(self.other._end_with, "closed by the other side")
 
     def _end_with(self, reason: str) -> None:
         if self.reason is None:
             self.reason = reason
-            # The callback is looked up when it is due: the owner may set it meanwhile.
+            # Look up the callback only when it runs, because the owner may set it in the meantime.
             self._call_soon(lambda: self.on_closed(reason))
 
 
 def memory_pair(env: Env, hello: Hello) -> tuple[Connection, Connection]:
-    """Make a connection within this event loop. Returns the client's end and the server's end.
+    """Create an in-memory connection on this event loop, and return its client end and its server end.
 
-    All that was written in one turn of the loop is delivered together. The connection is closed if more than ``OUTPUT_BUFFER_MAX_BYTES``
-    wait to be delivered.
+    Everything written in one iteration of the loop is delivered together. The connection is closed if more than
+    ``OUTPUT_BUFFER_MAX_BYTES`` are waiting to be delivered.
     """
     client, server = _MemoryEnd(env, hello), _MemoryEnd(env, hello)
     client.other, server.other = server, client
@@ -280,14 +282,16 @@ def memory_pair(env: Env, hello: Hello) -> tuple[Connection, Connection]:
 async def open_client(
     env: Env, address: Address, hello: Hello, secret: bytes | None, timeout_s: float, tls: Credentials | None = None
 ) -> tuple[Connection, Welcome]:
-    """Connect to a node and shake hands, within ``timeout_s`` seconds in all. Unix sockets do not use ``tls``.
+    """Connect to a node and complete the handshake within ``timeout_s`` seconds. Unix sockets ignore ``tls``.
 
     Raises:
-        OSError: the address cannot be resolved or reached, the connection broke, or the node is full.
-        TimeoutError: it took longer than ``timeout_s``.
-        ProtocolError: the other side is not a node of this protocol version.
-        AuthenticationError: the secrets differ, a certificate is refused, only one side has a secret or TLS, or it is another cluster.
-        UsageError: ``hello`` breaks the rules.
+        OSError: the address cannot be resolved or reached, the connection broke, or the node is at its connection
+            limit.
+        TimeoutError: connecting and the handshake together took longer than ``timeout_s``.
+        ProtocolError: the other side is not a tenure node with this protocol version.
+        AuthenticationError: the secrets differ, a certificate was rejected, only one side uses a secret or TLS, or the
+            node belongs to another cluster.
+        UsageError: ``hello`` is invalid.
     """
     handshake = DialerHandshake(hello, secret, env.entropy(NONCE_BYTES))
     outcome: asyncio.Future[SocketConnection] = asyncio.get_running_loop().create_future()
@@ -326,7 +330,7 @@ async def open_client(
         if isinstance(error, asyncio.TimeoutError):
             raise TimeoutError(late) from None
         if isinstance(error, UnicodeError):
-            raise OSError(f"{address}: the name cannot be resolved: {error}") from None
+            raise OSError(f"{address}: the host name cannot be resolved: {error}") from None
         raise
     assert handshake.welcome is not None
     return shared(env, hello, connection), handshake.welcome
@@ -344,7 +348,7 @@ def _failure(address: Address, pending: HandshakeStream, refused: Refused | None
 
 
 def _give_up(pending: HandshakeStream, outcome: asyncio.Future[SocketConnection]) -> None:
-    """Leave nothing open, even if the handshake has just succeeded."""
+    """Close the connection, even if the handshake has just succeeded."""
     pending.close("the caller gave up", abort=True)
     if outcome.done() and not outcome.cancelled() and outcome.exception() is None:
         outcome.result().close("the caller gave up", abort=True)

@@ -1,4 +1,4 @@
-"""Dials one peer again and again until it is connected."""
+"""Keeps trying to connect to one peer until it succeeds."""
 
 from __future__ import annotations
 
@@ -23,13 +23,17 @@ logger = logging.getLogger(__name__)
 
 
 class Dialer:
-    """Makes one attempt at a time, with a random pause between them.
+    """Makes one connection attempt at a time, with randomized backoff between attempts.
 
-    ``refused``: why the peer or this node ended the last handshake; None if the peer did not answer or is connected.
+    ``refused`` is the reason why either side rejected the last handshake. It is None if the peer is connected or did
+    not respond.
     """
 
     def __init__(self, env: Env, peer: str, make: Callable[[Dialer], HandshakeStream]) -> None:
-        """``make`` returns the handshake of a new attempt, whose ``on_failed`` must call ``failed``. It may raise UsageError."""
+        """``make`` creates the handshake for each attempt, and may raise UsageError.
+
+        The handshake's ``on_failed`` callback must call ``failed``.
+        """
         self._env = env
         self.peer = peer
         self.address = Address.parse(peer, what="peer")
@@ -42,12 +46,15 @@ class Dialer:
         self._pending: HandshakeStream | None = None
 
     def arm(self, delay_s: float) -> None:
-        """Dial after ``delay_s`` seconds, unless an attempt runs or is planned."""
+        """Dial after ``delay_s`` seconds, unless an attempt is already running or scheduled."""
         if self._timer is None and self._pending is None:
             self._timer = self._env.call_later(delay_s, self._call)
 
     def rest(self, *, reached: bool) -> None:
-        """Stop dialing until ``arm`` is called. ``reached``: the peer is connected, so the next failure is logged again."""
+        """Stop dialing until ``arm`` is called.
+
+        Pass ``reached=True`` if the peer is connected. This resets the backoff, and the next failure is logged again.
+        """
         timer, task, pending = self._timer, self._task, self._pending
         self._timer = self._task = self._pending = None
         if reached:
@@ -57,30 +64,31 @@ class Dialer:
         if timer is not None:
             timer.cancel()
         if task is not None and pending is not None and not pending.connected:
-            # A connected task is about to end. Cancelling it now could lose the socket.
+            # Cancel only a task that has not connected. A connected one is about to finish, and cancelling it could
+            # leak the socket.
             task.cancel()
         if pending is not None:
-            pending.close("not needed any more", abort=True)
+            pending.close("no longer needed", abort=True)
 
     def failed(self, pending: HandshakeStream, refused: Refused | None) -> None:
-        """The connection ended before its handshake was complete."""
+        """Handle a connection that closed before its handshake was complete."""
         if pending is not self._pending:
             return
         self.refused = None
         if refused is None:
-            self._missed("peer.unreachable", f"during the handshake: {pending.reason}")
+            self._attempt_failed("peer.unreachable", f"during the handshake: {pending.reason}")
         elif refused.code == "redundant":
-            self._missed("", "")
+            self._attempt_failed("", "")
         else:
             self.refused = refused
-            self._missed("handshake.refused", f"{refused.text} hint={refused.hint}", refused.code)
+            self._attempt_failed("handshake.refused", f"{refused.text} hint={refused.hint}", refused.code)
 
     def _call(self) -> None:
         self._timer = None
         try:
             self._pending = self._make(self)
         except UsageError as error:
-            self._missed("peer.uncallable", str(error))
+            self._attempt_failed("peer.uncallable", str(error))
             return
         self._task = self._env.spawn(self._dial(self._pending), f"dial {self.peer}")
 
@@ -90,7 +98,7 @@ class Dialer:
         except asyncio.TimeoutError:
             self._unreachable(pending, f"no connection within {DIAL_TIMEOUT_S:g} s")
         except (OSError, ValueError) as error:
-            # A name that the resolver cannot encode raises ValueError.
+            # The resolver raises ValueError for a host name that it cannot encode.
             self._unreachable(pending, str(error))
         else:
             if pending is self._pending:
@@ -104,11 +112,11 @@ class Dialer:
     def _unreachable(self, pending: HandshakeStream, reason: str) -> None:
         if pending is self._pending:
             self.refused = None
-            self._missed("peer.unreachable", reason)
+            self._attempt_failed("peer.unreachable", reason)
         pending.close(reason, abort=True)
 
-    def _missed(self, event: str, reason: str, code: str = "") -> None:
-        """Plan the next attempt. Log the reason if it has changed."""
+    def _attempt_failed(self, event: str, reason: str, code: str = "") -> None:
+        """Schedule the next attempt, and log the reason if it differs from the previous one."""
         self._task = self._pending = None
         if self._timer is not None:
             self._timer.cancel()

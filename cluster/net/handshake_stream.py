@@ -1,4 +1,4 @@
-"""A socket during its handshake: frames with hard limits, and refusals that tell the other side why."""
+"""Runs the handshake over a socket, with strict size limits, and reports rejections to the other side."""
 
 from __future__ import annotations
 
@@ -16,29 +16,32 @@ from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, TLS_HANDSHAKE_MA
 from tenure.core.runtime.address import Address
 
 _PREFIX: Final = 4
-# The first bytes of TLS, read as the length of a frame. It is far above every limit.
+# The first two bytes of a TLS handshake. As the start of a frame length, they far exceed every size limit.
 _TLS_HELLO: Final = 0x1603
 _numbers: Final = itertools.count(1)
 
 
 def session_to(address: Address, tls: Credentials | None) -> TlsSession | None:
-    """Return the TLS session for a connection to ``address``. A Unix socket needs none, since it does not leave the machine."""
+    """Return a TLS session for connecting to ``address``, or None without TLS. Unix sockets never use TLS."""
     return None if tls is None or address.is_unix else tls.dialing(address.host)
 
 
 class HandshakeStream(Stream):
-    """A connection whose handshake is not complete.
+    """A connection whose handshake is still in progress.
 
-    It calls one of the first two callbacks, once:
+    Exactly one of ``on_done`` and ``on_failed`` is called, once:
 
-    - ``on_done(pending, rest)``: the handshake is complete. ``rest`` is data that followed it. The callback must take over the socket.
-    - ``on_failed(pending, refused)``: the connection ended. ``refused`` is None if no side refused the other (see ``reason``).
-    - ``on_claim(pending)``: the other side has named itself, and has not proven it yet.
+    - ``on_done(pending, rest)``: the handshake is complete, and ``rest`` is any data received after it. The callback
+      must take over the socket.
+    - ``on_failed(pending, refused)``: the connection closed. If neither side rejected the other, ``refused`` is None
+      and ``reason`` has the cause.
+    - ``on_claim(pending)``: the other side has sent its identity, but has not authenticated yet.
 
     Attributes:
-        protocol: the reader of the socket: this stream, or TLS around it.
-        number: increases with the time at which this side sent its nonce; 0 before that. The process that answers the nonce was alive after
-            that time. So a later process of a peer never has a lower number than an earlier one.
+        protocol: the asyncio protocol of the socket, which is this stream or a TLS layer around it.
+        number: a sequence number that is assigned when this side sends its nonce, and 0 before that. The process that
+            responds to the nonce was alive at a later time, so a restarted peer never gets a lower number than its
+            predecessor.
     """
 
     def __init__(
@@ -51,7 +54,7 @@ class HandshakeStream(Stream):
         open_sockets: OpenSockets | None = None,
         tls: TlsSession | None = None,
     ) -> None:
-        """``tls``: the TLS session around this connection, if any."""
+        """``tls`` is the TLS session that wraps this connection, if any."""
         super().__init__(env, 2 * HANDSHAKE_MAX_BYTES, open_sockets)
         self.protocol: asyncio.Protocol = self if tls is None else TlsLayer(tls, self)
         self.handshake = handshake
@@ -66,12 +69,12 @@ class HandshakeStream(Stream):
 
     @property
     def other(self) -> Hello | None:
-        """What the other side has said about itself so far."""
+        """The other side's hello, or None if it has not been received yet."""
         return self.handshake.other
 
     def connection_made(self, transport: Any) -> None:
         if self.reason is not None:
-            # The attempt was cancelled while it was connecting. Its transport must not cause any callback.
+            # The attempt was cancelled while connecting. Drop the transport without running any callback.
             transport.abort()
             return
         super().connection_made(transport)
@@ -88,9 +91,7 @@ class HandshakeStream(Stream):
         accepts = isinstance(self.handshake, AcceptorHandshake)
         who = self.handshake.own_id
         text = (
-            f"node {who} requires TLS, and the other side speaks without it"
-            if accepts and plain
-            else f"{who}: {reason}"
+            f"node {who} requires TLS, but the other side does not use TLS" if accepts and plain else f"{who}: {reason}"
         )
         self.refuse(Refused("tls", text, tell=accepts and plain))
 
@@ -108,9 +109,9 @@ class HandshakeStream(Stream):
         while len(self._received) >= _PREFIX:
             size = int.from_bytes(self._received[:_PREFIX], "big")
             if size >> 16 == _TLS_HELLO and self.handshake.channel is None:
-                raise Refused("tls", f"the caller speaks TLS, and {self.handshake.own_id} has none")
+                raise Refused("tls", f"the connecting side uses TLS, but {self.handshake.own_id} has no TLS configured")
             if _PREFIX + size > self._budget:
-                raise Refused("protocol", f"a frame of {size} bytes before the handshake is over")
+                raise Refused("protocol", f"a frame of {size} bytes is too large for the handshake")
             if len(self._received) < _PREFIX + size:
                 return
             payload = bytes(self._received[_PREFIX : _PREFIX + size])
@@ -131,12 +132,12 @@ class HandshakeStream(Stream):
         self.transport.write(frame(payload))
 
     def refuse(self, refused: Refused) -> None:
-        """Close, and tell the other side why, unless it refused first or no longer reads handshake frames."""
+        """Close the connection, and send the reason unless the other side rejected us or no longer expects it."""
         if self.reason is not None:
             return
         self.refused = refused
-        if refused.farewell is not None and self.transport is not None and not self.handshake.spoke_last:
-            self._send(refused.farewell)
+        if refused.error_message is not None and self.transport is not None and not self.handshake.sent_last_message:
+            self._send(refused.error_message)
         self.close(refused.text)
 
     def ended(self, reason: str) -> None:
@@ -144,11 +145,13 @@ class HandshakeStream(Stream):
 
 
 class TlsLayer(asyncio.Protocol):
-    """TLS between a socket and its stream: a protocol for the socket, and a transport for the stream. Data that is written before TLS is
-    established waits until it is.
+    """A TLS layer that acts as the protocol of the socket and as the transport of the stream.
 
-    asyncio has its own TLS, which cannot replace this. A node must be able to close a connection during its TLS handshake. It must answer a
-    caller without TLS in plain frames. And asyncio, uvloop and the simulation must behave the same.
+    Data written before the TLS handshake is complete is buffered.
+
+    The TLS support in asyncio is not sufficient here. A node must be able to close a connection in the middle of the
+    TLS handshake, and to send a plaintext error to a client that does not use TLS. The behavior must also be identical
+    on asyncio, on uvloop and in the simulation.
     """
 
     def __init__(self, session: TlsSession, inner: Stream) -> None:
@@ -160,13 +163,13 @@ class TlsLayer(asyncio.Protocol):
         self._plain = False
         self._over = False
 
-    # The protocol of the socket.
+    # The protocol interface, called by the socket's transport.
 
     def connection_made(self, transport: Any) -> None:
         self._raw = transport
         self._inner.connection_made(self)
         if self._over:
-            return  # It was cancelled while it was connecting.
+            return  # The attempt was cancelled while connecting.
         try:
             self._session.begin()
         except TlsFailure as failure:
@@ -180,12 +183,12 @@ class TlsLayer(asyncio.Protocol):
         if not was_done:
             self._budget -= len(data)
             if self._budget < 0:
-                self._failed(TlsFailure(f"more than {TLS_HANDSHAKE_MAX_BYTES} bytes before TLS is established"))
+                self._failed(TlsFailure(f"the TLS handshake is larger than {TLS_HANDSHAKE_MAX_BYTES} bytes"))
                 return
         try:
             clear = session.receive(data)
         except TlsFailure as failure:
-            # Send the alert that tells the other side, if there is one.
+            # Send the TLS alert to the other side, if OpenSSL produced one.
             self._flush()
             self._failed(failure)
             return
@@ -200,13 +203,13 @@ class TlsLayer(asyncio.Protocol):
 
     def _failed(self, failure: TlsFailure) -> None:
         self._over = True
-        # A dialer never answers in plain: an attacker in between could have removed TLS.
+        # A dialer never falls back to plaintext, because a man-in-the-middle could have stripped TLS.
         self._plain = failure.plain and not self._session.dials
         self._kept.clear()
         self._inner.insecure(str(failure), plain=failure.plain)
 
     def eof_received(self) -> None:
-        """Do nothing: the transport then closes itself."""
+        """Do nothing, so that the transport closes itself."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._over = True
@@ -218,7 +221,7 @@ class TlsLayer(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._inner.resume_writing()
 
-    # The transport of the stream.
+    # The transport interface, called by the stream.
 
     def write(self, data: bytes) -> None:
         if self._plain:
@@ -247,7 +250,7 @@ class TlsLayer(asyncio.Protocol):
         return size + sum(map(len, self._kept))
 
     def get_extra_info(self, name: str) -> None:
-        """Show no socket: nothing may be written past TLS."""
+        """Return None to hide the socket, so that no write can bypass TLS."""
 
     def is_closing(self) -> bool:
         closing: bool = self._raw.is_closing()

@@ -1,4 +1,4 @@
-"""Where a node listens."""
+"""Opens a node's listening sockets, and checks that they are not exposed without authentication."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ logger = logging.getLogger(__name__)
 _HINTS: Final = {
     errno.EADDRINUSE: (
         "the port is in use",
-        "another node or an old process has it; end it, or choose another --listen",
+        "stop the node or other process that is using it, or choose another address with --listen",
     ),
     errno.EADDRNOTAVAIL: (
         "it is not an address of this machine",
-        "listen on one that is, and give the others' way to it in advertise= or --advertise",
+        "listen on a local address, and pass the address that other nodes use in advertise= or --advertise",
     ),
     errno.EACCES: ("permission denied", "choose a port above 1023, or a directory that this user may write to"),
     errno.ENOENT: ("the directory does not exist", "create it, or choose another path"),
@@ -32,21 +32,22 @@ _HINTS: Final = {
 
 
 def check_exposure(listen: Iterable[Address], secrets: Secrets, tls: object | None, insecure: bool) -> None:
-    """Raise UsageError if other machines can connect and there is neither a secret nor TLS, unless ``insecure`` permits it."""
+    """Raise UsageError if other machines could connect without a secret or TLS, unless ``insecure`` is true."""
     if secrets or tls is not None or insecure:
         return
     for address in listen:
         if not address.is_loopback:
             raise UsageError(
-                f"{address} can be reached from other machines, and there is no secret and no TLS: anybody could take part",
-                "give all nodes and clients the same secret (--secret-file) or TLS (--tls-cert, --tls-key, --tls-ca), "
-                "listen on a loopback address, or allow it with --insecure",
+                f"{address} can be reached from other machines, but there is no secret and no TLS, so anyone could "
+                "connect",
+                "configure the same secret (--secret-file) or TLS (--tls-cert, --tls-key, --tls-ca) on all nodes and "
+                "clients, listen on a loopback address, or accept the risk with --insecure",
             )
 
 
 def _unusable(address: Address, error: OSError) -> UsageError:
-    """Turn the system's error into one that says what to do."""
-    text, hint = _HINTS.get(error.errno or 0, (str(error), "choose another --listen"))
+    """Convert an OSError from listening into a UsageError with a hint."""
+    text, hint = _HINTS.get(error.errno or 0, (str(error), "choose another address with --listen"))
     if address.is_unix and error.errno == errno.EADDRINUSE:
         text = "the path is in use"
     return UsageError(f"cannot listen on {address}: {text}", hint)
@@ -55,7 +56,7 @@ def _unusable(address: Address, error: OSError) -> UsageError:
 async def open_listener(
     env: Env, address: Address, factory: Callable[[], asyncio.Protocol], make_room: Callable[[], bool]
 ) -> Listener:
-    """Listen on one address. ``make_room`` is explained at ``ports.Env.listen``.
+    """Listen on one address. See ``ports.Env.listen`` for ``make_room``.
 
     Raises:
         UsageError: the address cannot be used. Nothing is left open.
@@ -71,7 +72,7 @@ async def open_listener(
 
 
 async def _is_alive(env: Env, address: Address) -> bool:
-    """Return whether a process listens on a Unix socket. A killed one leaves the file behind."""
+    """Return whether a process is listening on a Unix socket. The file may be left over from a killed process."""
     try:
         transport, _ = await env.dial(address, asyncio.Protocol, PROBE_TIMEOUT_S)
     except (OSError, asyncio.TimeoutError):

@@ -1,4 +1,4 @@
-"""A limit for the memory that all connections of a node use together."""
+"""Limits the total buffer memory of a node's connections."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from typing import Final, Protocol
 
 logger = logging.getLogger(__name__)
 
-# Smaller buffers do not count. Even all connections of a node together stay small then.
+# Buffers up to this size are not tracked, because their total stays small even at the connection limit.
 SMALL_BYTES: Final = 4096
 
 
 class BufferOwner(Protocol):
-    """An owner of buffers, compared by identity."""
+    """An object whose buffers count toward a budget. Owners are compared by identity."""
 
     def held(self) -> int:
-        """Return the bytes that it uses now."""
+        """Return the number of bytes currently buffered."""
 
     def shed(self, reason: str) -> None:
-        """Close it and free its memory."""
+        """Close the connection and free its buffers."""
 
 
 class MemoryBudget:
-    """Closes the owners of the largest buffers when all together exceed the limit, until a quarter of it is free.
+    """Closes the connections with the largest buffers when the total exceeds the limit, until a quarter is free.
 
-    The noted sizes may be too high, because owners do not report what they have sent since. So all of them are asked again before one is
-    closed.
+    The recorded sizes may be too high, because owners do not report when their buffers drain. The budget therefore
+    measures all of them again before it closes any.
     """
 
     def __init__(self, limit: int, what: str) -> None:
@@ -35,7 +35,7 @@ class MemoryBudget:
         self._total = 0
 
     def note(self, owner: BufferOwner, size: int) -> None:
-        """Note that an owner uses ``size`` bytes now. This is cheap: call it whenever the size may have grown."""
+        """Record that ``owner`` now buffers ``size`` bytes. This is cheap, so call it whenever the size may grow."""
         before = self._notes.get(owner, 0)
         if size <= SMALL_BYTES:
             if before:
@@ -44,13 +44,13 @@ class MemoryBudget:
         self._notes[owner] = size
         self._total += size - before
         if self._total > self._limit:
-            self._relieve()
+            self._enforce()
 
     def forget(self, owner: BufferOwner) -> None:
         """Remove an owner that has been closed."""
         self._total -= self._notes.pop(owner, 0)
 
-    def _relieve(self) -> None:
+    def _enforce(self) -> None:
         self._notes = {owner: size for owner in self._notes if (size := owner.held()) > SMALL_BYTES}
         self._total = total = sum(self._notes.values())
         if total <= self._limit:
@@ -59,7 +59,7 @@ class MemoryBudget:
         for owner in sorted(self._notes, key=lambda owner: self._notes[owner], reverse=True):
             self.forget(owner)
             owner.shed(
-                f"the connections of this node use {total} bytes of {self._what} together, more than {self._limit}"
+                f"this node's connections use {total} bytes for {self._what}, more than the limit of {self._limit}"
             )
             closed += 1
             if self._total <= self._limit - self._limit // 4:

@@ -1,11 +1,11 @@
-"""The connections between the nodes of a raft group: exactly one per peer.
+"""Maintains exactly one connection between each pair of nodes in a Raft group.
 
-Both sides dial, so there may be several connections. The peer with the lower id decides: a connection counts when that peer has said so,
-by its welcome as acceptor or by an empty frame as dialer. It decides for one connection at a time. The other side uses the last connection
-that was decided for. Both sides close the connections that are older than the one in use.
+Both peers dial, so several connections may exist for a moment. The peer with the lower id chooses one at a time, and
+signals its choice by sending the welcome (as the acceptor) or an empty frame (as the dialer). The other peer uses the
+connection that was chosen last. Both close any connections that are older than the one in use.
 
-So both end with the same connection, and no frame of an older connection arrives after a frame of a newer one. Younger connections stay
-open, because their decision may be on its way.
+As a result, both peers end up on the same connection, and no frame from an older connection arrives after a frame from
+a newer one. Newer connections are left open, because the signal that chooses them may still be in transit.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
 PING_INTERVAL_S: Final = 1.0
-PEER_UNHEARD_S: Final = 3.5
-# A connection this young stays when the peer dials, too: both have dialed at the same time.
-YOUNG_S: Final = 1.0
-# The peer with the higher id waits this long, so that the other one dials first.
-COURTESY_S: Final = 0.3
+PEER_TIMEOUT_S: Final = 3.5
+# If the peer dials while the current connection is younger than this, both sides dialed simultaneously, and the current
+# connection is kept.
+SIMULTANEOUS_DIAL_S: Final = 1.0
+# The peer with the higher id delays its attempt by this much, so that the other peer usually connects first.
+DIAL_DELAY_S: Final = 0.3
 
 PING: Final = b"\0\0\0\0"
 
@@ -43,18 +44,18 @@ logger = logging.getLogger(__name__)
 
 
 class FrameSink:
-    """The receiver of frames. ``on_frame`` is read for each frame, because the owner may set it late."""
+    """Receives frames from peers. ``on_frame`` is looked up for each frame, because the owner may set it later."""
 
     on_frame: Callable[[str, bytes], None]
 
 
 class PeerStream(PeerTraffic, Stream):
-    """An authenticated connection of a peer.
+    """An authenticated connection to a peer.
 
     Attributes:
         peer: the peer's node id.
         hello: the peer's hello.
-        since: ``env.clock()`` at the end of the handshake.
+        since: the value of ``env.clock()`` when the handshake completed.
     """
 
     def __init__(self, env: Env, hello: Hello, sink: FrameSink, on_ended: Callable[[PeerStream, str], None]) -> None:
@@ -68,24 +69,25 @@ class PeerStream(PeerTraffic, Stream):
         self._on_ended(self, reason)
 
 
-def refuse_second(own_id: str, other: Hello, live: PeerStream | None, now: float) -> Refused | None:
-    """Return whether to refuse another connection of a peer while ``live`` exists.
+def check_duplicate_connection(own_id: str, other: Hello, live: PeerStream | None, now: float) -> Refused | None:
+    """Return the reason to reject a second connection from a peer that is connected as ``live``, or None.
 
-    Another process with the same id is refused while the first one is alive: otherwise the two would disconnect each other for ever. The
-    same process has probably lost its connection, unless both sides have just dialed at the same time.
+    A different process with the same node id is rejected while the first one still responds, because otherwise the two
+    would keep disconnecting each other. If the same process connects again, it has probably lost its connection, so it
+    is accepted unless both sides have just dialed simultaneously.
     """
     if live is None or live.reason is not None:
         return None
     if live.hello.boot != other.boot:
-        if now - live.heard_at < PEER_UNHEARD_S:
+        if now - live.heard_at < PEER_TIMEOUT_S:
             return Refused("duplicate", f"another process is connected to {own_id} as node {other.node_id}")
-    elif own_id < other.node_id and now - live.since < YOUNG_S:
+    elif own_id < other.node_id and now - live.since < SIMULTANEOUS_DIAL_S:
         return Refused("redundant", "both sides dialed at the same time; the other connection is used")
     return None
 
 
 class _Link:
-    """One peer: its connection, its dialer, and handshakes of callers that claim to be it."""
+    """The state of one peer: its connection, its dialer, and the incoming handshakes that claim its id."""
 
     def __init__(self, dialer: Dialer) -> None:
         self.dialer = dialer
@@ -94,7 +96,7 @@ class _Link:
 
 
 class Mesh(FrameSink):
-    """The part of ``ports.PeerNetwork`` that does not listen."""
+    """Implements ``ports.PeerNetwork``, except for listening, which ``NodeNetwork`` adds."""
 
     on_connected: Callable[[str, Hello], None]
     on_disconnected: Callable[[str], None]
@@ -126,12 +128,12 @@ class Mesh(FrameSink):
         self._pinger: Timer | None = None
         self._next_ping = 0.0
 
-    # -- ports.PeerNet
+    # The ``ports.PeerNetwork`` interface.
 
     def send(self, peer: str, payload: bytes) -> bool:
-        """See ``ports.PeerNetwork``. Raises ValueError for a payload that is empty or over ``PEER_FRAME_MAX_BYTES``."""
+        """See ``ports.PeerNetwork``. Raises ValueError if the payload is empty or exceeds the frame size limit."""
         if not 0 < len(payload) <= PEER_FRAME_MAX_BYTES:
-            raise ValueError(f"a payload of {len(payload)} bytes; it must have 1 to {PEER_FRAME_MAX_BYTES}")
+            raise ValueError(f"a payload must have 1 to {PEER_FRAME_MAX_BYTES} bytes, got {len(payload)}")
         return self.send_encoded(peer, frame(payload))
 
     def connected(self) -> frozenset[str]:
@@ -147,23 +149,26 @@ class Mesh(FrameSink):
         }
 
     def add_peer(self, peer: str) -> None:
-        """Dial a peer and accept its connections. A known peer and this node's own id change nothing. Raises UsageError."""
+        """Start dialing a peer and accepting its connections. Known peers and this node's own id are ignored.
+
+        Raises UsageError if ``peer`` is not a valid address.
+        """
         peer = str(Address.parse(peer, what="peer"))
         if peer == self.node_id or peer in self._links:
             return
         self._links[peer] = _Link(Dialer(self._env, peer, self._new_handshake))
         if self._running:
-            self._call_first(peer)
+            self._dial_initially(peer)
 
     def drop_peer(self, peer: str) -> None:
-        """Disconnect a peer and accept no more connections from it."""
+        """Disconnect a peer, and stop accepting its connections."""
         link = self._links.pop(peer, None)
         if link is not None:
             link.dialer.rest(reached=False)
             for claim in list(link.claims):
                 claim.refuse(Refused("member", f"node {peer} was removed from the peers of {self.node_id}"))
             if link.stream is not None:
-                self._part(link, link.stream, "removed from the peers")
+                self._disconnect(link, link.stream, "removed from the peers")
 
     def close(self) -> None:
         self._running = False
@@ -172,23 +177,23 @@ class Mesh(FrameSink):
         for link in self._links.values():
             link.dialer.rest(reached=False)
             if link.stream is not None:
-                link.stream.close("this node stops")
+                link.stream.close("this node is stopping")
 
-    # -- dialing
+    # Dialing.
 
     def begin(self) -> None:
-        """Dial the peers."""
+        """Start dialing and pinging the peers."""
         self._running = True
         self._next_ping = self._env.clock() + PING_INTERVAL_S
         self._pinger = self._env.call_later(PING_INTERVAL_S, self._ping)
         for peer in self._links:
-            self._call_first(peer)
+            self._dial_initially(peer)
 
-    def _call_first(self, peer: str) -> None:
-        self._links[peer].dialer.arm(0.0 if self.node_id < peer else COURTESY_S)
+    def _dial_initially(self, peer: str) -> None:
+        self._links[peer].dialer.arm(0.0 if self.node_id < peer else DIAL_DELAY_S)
 
     def own_hello(self) -> Hello:
-        """Return this node's current hello, with a value that tells this process from an earlier one."""
+        """Return this node's current hello, with a ``boot`` value that distinguishes this process from earlier ones."""
         hello = self._hello()
         return replace(hello, info={**hello.info, "boot": boot_of(self.boot_key)})
 
@@ -199,16 +204,16 @@ class Mesh(FrameSink):
 
         def failed(pending: HandshakeStream, refused: Refused | None) -> None:
             dialer.failed(pending, refused)
-            # The node stops for good then. So only a peer that has proven itself may say this.
+            # A removal stops this node permanently, so believe it only if the peer has authenticated.
             if refused is not None and refused.code == "removed" and handshake.other is not None:
                 self.on_removed(dialer.peer, refused.text)
 
         return HandshakeStream(self._env, handshake, self.adopt, failed, open_sockets=self._open_sockets, tls=session)
 
-    # -- choosing the connection
+    # Choosing between connections.
 
     def claimed(self, pending: HandshakeStream) -> None:
-        """A caller has named itself, without proof so far. Remember it if it claims to be a peer."""
+        """Track an unauthenticated incoming connection if it claims to come from a peer."""
         other = pending.other
         link = self._links.get(other.node_id) if other is not None and other.role == "peer" else None
         if link is not None:
@@ -219,21 +224,21 @@ class Mesh(FrameSink):
         if link is not None:
             link.claims.pop(pending, None)
 
-    def judge(self, other: Hello) -> Refused | None:
-        """Return why a peer that has proven itself is refused, or None."""
+    def check_peer(self, other: Hello) -> Refused | None:
+        """Return the reason to reject an authenticated peer, or None to accept it."""
         link = self._links.get(other.node_id)
         if link is None:
             return Refused("member", f"node {other.node_id} is not among the peers of {self.node_id}")
-        return refuse_second(self.node_id, other, link.stream, self._env.clock())
+        return check_duplicate_connection(self.node_id, other, link.stream, self._env.clock())
 
     def adopt(self, pending: HandshakeStream, rest: bytes) -> None:
-        """Use this connection of a peer from now on. Its handshake is complete, and it was decided for."""
+        """Switch to a peer connection that has completed its handshake and has been chosen."""
         other = pending.other
         assert other is not None
         peer = other.node_id
         link = self._links.get(peer)
         if link is None or not self._running:
-            pending.close(f"{peer} is not a peer any more")
+            pending.close(f"{peer} is no longer a peer")
             return
         dialed = isinstance(pending.handshake, DialerHandshake)
         stream = PeerStream(self._env, other, self, self._ended)
@@ -243,10 +248,10 @@ class Mesh(FrameSink):
         for claim in [claim for claim in link.claims if claim.number < pending.number]:
             claim.refuse(Refused("redundant", "another connection of this peer is used"))
         if link.stream is not None:
-            self._part(link, link.stream, "replaced by a newer connection")
+            self._disconnect(link, link.stream, "replaced by a newer connection")
         link.stream = self._live[peer] = stream
         if dialed:
-            # This tells a peer with a higher id the decision. For others it is a sign of life.
+            # If the peer has the higher id, this frame signals our choice. Otherwise it is an ordinary ping.
             stream.write(PING)
         logger.info(
             "peer.connected peer=%s by=%s incarnation=%s", peer, "us" if dialed else "them", other.incarnation.hex()
@@ -255,7 +260,7 @@ class Mesh(FrameSink):
         if rest:
             stream.data_received(rest)
 
-    def _part(self, link: _Link, stream: PeerStream, reason: str) -> None:
+    def _disconnect(self, link: _Link, stream: PeerStream, reason: str) -> None:
         link.stream = None
         del self._live[stream.peer]
         stream.close(reason)
@@ -265,20 +270,20 @@ class Mesh(FrameSink):
     def _ended(self, stream: PeerStream, reason: str) -> None:
         link = self._links.get(stream.peer)
         if link is not None and link.stream is stream:
-            self._part(link, stream, reason)
+            self._disconnect(link, stream, reason)
             if self._running and link.stream is None:
-                link.dialer.arm(RETRY_MIN_S if self.node_id < stream.peer else COURTESY_S)
+                link.dialer.arm(RETRY_MIN_S if self.node_id < stream.peer else DIAL_DELAY_S)
 
-    # -- signs of life
+    # Keepalive pings.
 
     def _ping(self) -> None:
         now = self._env.clock()
-        # After a stop, this process has not read its sockets yet. The peers are not silent then.
+        # If this timer is late, this process was paused and has not read its sockets yet, so do not blame the peers.
         on_time = now - self._next_ping < PING_INTERVAL_S / 2
         self._next_ping = now + PING_INTERVAL_S
         self._pinger = self._env.call_later(PING_INTERVAL_S, self._ping)
         for stream in list(self._live.values()):
-            if on_time and now - stream.heard_at > PEER_UNHEARD_S:
-                stream.close(f"unheard for {PEER_UNHEARD_S:g} s", abort=True)
+            if on_time and now - stream.heard_at > PEER_TIMEOUT_S:
+                stream.close(f"no response for {PEER_TIMEOUT_S:g} s", abort=True)
             else:
                 stream.write(PING)

@@ -1,4 +1,4 @@
-"""Serves a node's metrics over HTTP, and whether it has caught up: one request for each connection."""
+"""A minimal HTTP server for a node's metrics and readiness probe. It handles one request per connection."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tenure.core.runtime.env import Timer
 
 REQUEST_MAX_BYTES: Final = 8 << 10
 REQUEST_TIMEOUT_S: Final = 10.0
-# One more closes the oldest, so silent connections cannot keep a probe out.
+# At this limit a new connection closes the oldest one, so that idle connections cannot block a probe.
 SCRAPERS_MAX: Final = 128
 
 
 class MetricsPage:
-    """Listens for GET /metrics and /ready. ``text`` and ``ready`` answer them, on the loop's thread."""
+    """Serves GET /metrics and GET /ready. The ``text`` and ``ready`` callbacks run on the event loop's thread."""
 
     def __init__(self, env: Env, text: Callable[[], str], ready: Callable[[], bool]) -> None:
         self.env = env
@@ -28,11 +28,11 @@ class MetricsPage:
         self._listener: Listener | None = None
 
     async def listen(self, address: Address) -> None:
-        """Raises UsageError if the address cannot be used."""
+        """Start listening. Raises UsageError if the address cannot be used."""
         self._listener = await open_listener(self.env, address, lambda: Scrape(self), self.close_oldest)
 
     def close_oldest(self) -> bool:
-        """Returns False if no connection is open."""
+        """Close the oldest connection. Returns False if there is none."""
         oldest = next(iter(self.open), None)
         if oldest is not None:
             del self.open[oldest]
@@ -40,7 +40,7 @@ class MetricsPage:
         return oldest is not None
 
     def answer(self, path: bytes) -> tuple[str, str]:
-        """Return the status line's end and the body."""
+        """Return the HTTP status and the body for a path."""
         if path == b"/metrics":
             return "200 OK", self._text()
         if path != b"/ready":
@@ -55,7 +55,7 @@ class MetricsPage:
 
 
 class Scrape(asyncio.Protocol):
-    """One connection."""
+    """One HTTP connection to the metrics server."""
 
     transport: asyncio.Transport
     _timer: Timer
@@ -89,7 +89,8 @@ class Scrape(asyncio.Protocol):
             body = text.encode()
             head = (
                 f"HTTP/1.1 {status}\r\n"
-                f"Content-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+                "Content-Type: text/plain; version=0.0.4; charset=utf-8\r\n"
+                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
             )
             self.transport.write(head.encode() + (b"" if method == b"HEAD" else body))
             self.transport.close()

@@ -1,4 +1,4 @@
-"""The network of one node: it listens, decides who may connect, and passes connections to the mesh of peers or to the server."""
+"""Accepts and authenticates a node's connections, and passes them to the peer mesh or to the server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ logger = logging.getLogger(__name__)
 
 
 class NodeNetwork(Mesh):
-    """See ``ports.PeerNetwork``. The owner sets ``on_frame``, ``on_connected``, ``on_disconnected`` and ``on_client`` before ``start``."""
+    """Implements ``ports.PeerNetwork`` and accepts clients.
+
+    Set ``on_frame``, ``on_connected``, ``on_disconnected`` and ``on_client`` before calling ``start``.
+    """
 
     on_client: Callable[[Connection], None]
 
@@ -41,49 +44,55 @@ class NodeNetwork(Mesh):
         accept: Callable[[Hello], tuple[str, str] | None] | None = None,
         tls: Credentials | None = None,
     ) -> None:
-        """
+        """Configure the network. Nothing is opened until ``start``.
+
         Args:
-            node_id: the address under which others reach this node.
-            listen: one or more addresses, for peers and clients.
-            secrets: the secret of each role. If there are none, everybody may connect.
+            node_id: the address at which other nodes reach this node.
+            listen: one or more addresses on which to accept peers and clients.
+            secrets: the secret of each role. If there are none, anyone may connect.
             hello: returns this node's current hello.
             welcome: returns the welcome for a client.
-            accept: returns the code and the text of a refusal, or None, for a caller that has proven itself. It may add a peer.
-            tls: encrypts all connections except those of Unix sockets.
+            accept: called for each authenticated connection. It returns an error code and message to reject the
+                connection, or None to accept it. It may add a peer.
+            tls: the credentials that encrypt all connections except those over Unix sockets.
 
         Raises:
-            UsageError: only the role ``peer`` has no secret.
+            UsageError: there are secrets, but none for the role ``peer``.
         """
         self._listen = tuple(dict.fromkeys(listen))
         super().__init__(env, node_id, secrets, hello, tls)
         secrets.of_role("peer")
-        self.on_client = lambda connection: connection.close("this node serves no clients")
+        self.on_client = lambda connection: connection.close("this node does not serve clients")
         self._welcome = welcome
         self._policy = accept
         self._pending_handshakes = PendingHandshakes(env)
-        self._output = MemoryBudget(CLIENTS_OUTPUT_MAX_BYTES, "unread answers")
+        self._output = MemoryBudget(CLIENTS_OUTPUT_MAX_BYTES, "unread replies")
         self._log_throttle = LogThrottle(env.clock)
         self._listeners: list[Listener] = []
         self._clients: dict[SocketConnection, None] = {}
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """The addresses with their real ports."""
+        """The addresses that the node listens on, with the ports that were actually bound."""
         return tuple(listener.address for listener in self._listeners)
 
     async def start(self) -> None:
-        """Listen, then dial the peers. Raises UsageError, and leaves nothing open, if an address or this node's hello is invalid."""
+        """Start listening, then dial the peers.
+
+        Raises UsageError, and leaves nothing open, if an address cannot be used or this node's hello is invalid.
+        """
         own = self.own_hello()
         if own.node_id != self.node_id:
             raise UsageError(
-                f"node id {own.node_id} is not the advertised address {self.node_id}", "make them the same"
+                f"node id {own.node_id} is not the advertised address {self.node_id}", "use the same value for both"
             )
         self._handshake()
         if self._secrets and self._secrets.shortest() < SECRET_MIN_BYTES:
-            logger.warning("secret.short node=%s hint=whoever connects may guess it, use more bytes", self.node_id)
+            logger.warning("secret.short node=%s hint=a short secret can be guessed; use a longer one", self.node_id)
         if self._secrets and self._tls is None and not all(address.is_loopback for address in self._listen):
             logger.warning(
-                "wire.open node=%s hint=the secret protects the handshake, not the wire; TLS does both", self.node_id
+                "wire.open node=%s hint=the secret only authenticates the handshake; enable TLS to protect the traffic",
+                self.node_id,
             )
         try:
             for address in self._listen:
@@ -97,42 +106,48 @@ class NodeNetwork(Mesh):
         self.begin()
 
     def close(self) -> None:
-        """Close everything. Each connection reports its end once."""
+        """Close all listeners and connections. Each connection calls its close callback once."""
         for listener in self._listeners:
             listener.close()
         self._listeners.clear()
-        self._pending_handshakes.close("this node stops")
+        self._pending_handshakes.close("this node is stopping")
         for client in list(self._clients):
-            client.close("this node stops")
+            client.close("this node is stopping")
         super().close()
 
     async def wait_closed(self) -> None:
-        """Wait after ``close`` until all sockets are closed: about ``LINGER_S``, at most ``EMPTIED_WITHIN_S``."""
-        await self._open_sockets.emptied()
+        """Wait after ``close`` until all sockets are closed, for at most ``CLOSE_TIMEOUT_S``."""
+        await self._open_sockets.wait_closed()
 
-    # -- callers
+    # Incoming connections.
 
     def _handshake(self) -> AcceptorHandshake:
         return AcceptorHandshake(
-            self.own_hello(), self._secrets, self._env.entropy(NONCE_BYTES), self._judge, self._welcome
+            self.own_hello(), self._secrets, self._env.entropy(NONCE_BYTES), self._check_connection, self._welcome
         )
 
     def _arrival(self, at: Address) -> asyncio.Protocol:
         session = None if self._tls is None or at.is_unix else self._tls.accepting()
         pending = HandshakeStream(
-            self._env, self._handshake(), self._arrived, self._turned_away, self.claimed, self._open_sockets, session
+            self._env,
+            self._handshake(),
+            self._arrived,
+            self._handshake_failed,
+            self.claimed,
+            self._open_sockets,
+            session,
         )
         self._pending_handshakes.enter(pending)
         return pending.protocol
 
-    def _judge(self, other: Hello) -> Refused | None:
+    def _check_connection(self, other: Hello) -> Refused | None:
         objection = self._policy(other) if self._policy is not None else None
         if objection is not None:
             return Refused(*objection)
         if other.role == "peer":
-            return self.judge(other)
+            return self.check_peer(other)
         if len(self._clients) >= CONNECTIONS_MAX:
-            return Refused("busy", f"node {self.node_id} has {CONNECTIONS_MAX} connections, its limit")
+            return Refused("busy", f"node {self.node_id} has reached its limit of {CONNECTIONS_MAX} connections")
         return None
 
     def _arrived(self, pending: HandshakeStream, rest: bytes) -> None:
@@ -154,7 +169,7 @@ class NodeNetwork(Mesh):
         self._clients.pop(connection, None)
         logger.debug("client.disconnected id=%d reason=%s", connection.id, connection.reason)
 
-    def _turned_away(self, pending: HandshakeStream, refused: Refused | None) -> None:
+    def _handshake_failed(self, pending: HandshakeStream, refused: Refused | None) -> None:
         self._pending_handshakes.leave(pending)
         self.unclaimed(pending)
         who = pending.other
@@ -164,7 +179,7 @@ class NodeNetwork(Mesh):
         elif refused.code == "redundant":
             logger.debug("handshake.redundant who=%s", name)
         else:
-            level = logging.WARNING if self._log_throttle.is_news((refused.code, name)) else logging.DEBUG
+            level = logging.WARNING if self._log_throttle.should_log((refused.code, name)) else logging.DEBUG
             logger.log(
                 level,
                 "handshake.refused who=%s code=%s reason=%s hint=%s",

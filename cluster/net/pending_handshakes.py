@@ -1,4 +1,4 @@
-"""Limits for strangers: how many may shake hands at a time, and how much of the log they fill."""
+"""Limits the number of unauthenticated connections, and the log messages that they can cause."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S, UNAUTHENTICATED_MAX
 from tenure.core.runtime.env import Timer
 
-# Enough for the two round trips of a handshake on a near network.
+# Long enough for the two round trips of a handshake on a local network.
 GRACE_S: Final = 0.05
-# For log lines about strangers.
+# Limits on log messages about unauthenticated connections. See ``LogThrottle``.
 REPEAT_S: Final = 60.0
 DIFFERENT_MAX: Final = 256
 
 
 class PendingHandshakes:
-    """At most ``UNAUTHENTICATED_MAX`` handshakes, each for at most ``HANDSHAKE_TIMEOUT_S``. One more closes the oldest.
+    """Allows up to ``UNAUTHENTICATED_MAX`` concurrent handshakes, each for up to ``HANDSHAKE_TIMEOUT_S``.
 
-    So a flood of silent connections closes its own, and a caller that shakes hands at once gets through.
+    At the limit, a new connection closes the oldest one. A flood of idle connections therefore evicts its own
+    connections, while a client that completes its handshake promptly still gets through.
     """
 
     def __init__(self, env: Env) -> None:
@@ -36,7 +37,7 @@ class PendingHandshakes:
         if len(self._since) > UNAUTHENTICATED_MAX:
             oldest = next(iter(self._since))
             self.leave(oldest)
-            oldest.close(f"more than {UNAUTHENTICATED_MAX} connections have not shaken hands", abort=True)
+            oldest.close(f"more than {UNAUTHENTICATED_MAX} connections are unauthenticated", abort=True)
         if self._timer is None:
             self._timer = self._env.call_later(HANDSHAKE_TIMEOUT_S, self._sweep)
 
@@ -46,7 +47,7 @@ class PendingHandshakes:
         if oldest is None or self._env.clock() - self._since[oldest] < GRACE_S:
             return False
         self.leave(oldest)
-        oldest.close("file descriptors are short, and this connection has not shaken hands", abort=True)
+        oldest.close("the node is low on file descriptors, and this connection is unauthenticated", abort=True)
         return True
 
     def leave(self, pending: HandshakeStream) -> None:
@@ -72,13 +73,13 @@ class PendingHandshakes:
 
 
 class LogThrottle:
-    """Lets the same message through once in ``REPEAT_S`` seconds, and ``DIFFERENT_MAX`` different ones in that time."""
+    """Allows each message once per ``REPEAT_S`` seconds, and up to ``DIFFERENT_MAX`` distinct ones in that time."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._logged: dict[tuple[str, ...], float] = {}
 
-    def is_news(self, message: tuple[str, ...]) -> bool:
+    def should_log(self, message: tuple[str, ...]) -> bool:
         """Return whether to log this message now."""
         now = self._clock()
         while self._logged and now - next(iter(self._logged.values())) >= REPEAT_S:

@@ -1,4 +1,7 @@
-"""The secrets of a raft group: one for all roles, or one for each. No error message and no ``repr`` shows a secret."""
+"""Parses a Raft group's secrets: either one for all roles, or one per role.
+
+Secrets never appear in error messages or in a ``repr``.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ from tenure.core.errors import UsageError
 ROLES: Final = ("peer", "client", "admin")
 SECRET_MIN_BYTES: Final = 16
 SECRET_MAX_BYTES: Final = 4096
-# Comments count. A longer file is refused, never cut.
+# The file size limit, including comments. A longer file is rejected rather than truncated.
 SECRETS_FILE_MAX_BYTES: Final = 4 * SECRET_MAX_BYTES
-_FORMS: Final = f"give one secret for all roles, or a mapping with some of {', '.join(ROLES)}"
+_FORMS: Final = f"pass one secret for all roles, or a mapping whose keys are among {', '.join(ROLES)}"
 
 
 class Secrets:
-    """The secret that proves each role. An empty object lets everybody in, in every role."""
+    """The secret that authenticates each role. If there are no secrets, anyone may connect in any role."""
 
     __slots__ = ("_by_role",)
 
@@ -28,13 +31,13 @@ class Secrets:
 
     @classmethod
     def of(cls, given: object) -> Secrets:
-        """Read the ``secret`` argument of an application.
+        """Parse the ``secret`` argument of the public API.
 
         Args:
-            given: None, a mapping from roles to secrets, or the text or bytes that a secret file may hold.
+            given: None, a mapping from roles to secrets, or a string or bytes in the format of a secret file.
 
         Raises:
-            UsageError: the argument is something else, a secret is empty, or a role is unknown.
+            UsageError: the argument has another type, a secret is empty, or a role is unknown.
         """
         if given is None:
             return cls({})
@@ -44,7 +47,9 @@ class Secrets:
             unknown = [str(role)[:20] for role in given if role not in ROLES]
             if unknown or not given:
                 raise UsageError(
-                    f"the secrets name the unknown role {unknown[0]!r}" if unknown else "the secrets name no role",
+                    f"the secret mapping has the unknown role {unknown[0]!r}"
+                    if unknown
+                    else "the secret mapping is empty",
                     _FORMS,
                 )
             return cls({role: _one_line(_as_bytes(value)) for role, value in given.items()})
@@ -57,7 +62,7 @@ class Secrets:
         return f"Secrets({', '.join(self._by_role) or 'none'})"
 
     def named(self, role: str) -> bool:
-        """Return whether this role can be proven, or needs no proof."""
+        """Return whether this role is enabled, because it has a secret or because no role requires one."""
         return not self._by_role or role in self._by_role
 
     def of_role(self, role: str) -> bytes | None:
@@ -81,33 +86,37 @@ class Secrets:
 
 NO_SECRETS: Final = Secrets({})
 Secret = bytes | str | Mapping[str, bytes | str] | Secrets | None
-"""What applications pass: nothing, one secret for all roles, or one for each role that they name."""
+"""The type of the ``secret`` argument: None, one secret for all roles, or a mapping from roles to secrets."""
 
 
 def read_secrets(path: str) -> Secrets:
-    """Read a secrets file. No error message shows what it holds."""
+    """Read and parse a secret file. Error messages never include its contents."""
     try:
         data = read_file(path, SECRETS_FILE_MAX_BYTES + 1)
     except OSError as error:
-        raise UsageError(f"secret file {path!r}: {error.strerror}", "name a file that this user may read") from None
+        raise UsageError(
+            f"secret file {path!r}: {error.strerror}", "pass the path of a file that this user can read"
+        ) from None
     return parse_secrets(data, f"secret file {path!r}")
 
 
 def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Secrets:
-    """Read one secret, alone on its line, or lines ``role: secret``. Empty lines and lines that begin with ``#`` are comments.
+    """Parse either a single secret on its own line, or lines of the form ``role: secret``.
+
+    Blank lines and lines that start with ``#`` are ignored.
 
     Args:
-        data: the content of a file. Random bytes that are not text are one secret.
-        where: the source, for error messages.
-        least: the shortest secret that is accepted, in bytes.
+        data: the contents of a secret file. Binary data is treated as a single secret.
+        where: the source of the data, for error messages.
+        least: the minimum length of a secret, in bytes.
 
     Raises:
-        UsageError: the data or a secret is too long, a secret is too short, or a line names no role.
+        UsageError: the data or a secret is too long, a secret is too short, or a line has an unknown or repeated role.
     """
     if len(data) > SECRETS_FILE_MAX_BYTES:
         raise UsageError(
-            f"{where} has more than {SECRETS_FILE_MAX_BYTES} bytes",
-            f"keep {', '.join(ROLES)}, one line each, and shorten its comments",
+            f"{where} is larger than {SECRETS_FILE_MAX_BYTES} bytes",
+            f"keep one line for each of {', '.join(ROLES)}, and shorten the comments",
         )
     text = _as_text(data)
     if text is None:
@@ -122,8 +131,9 @@ def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Sec
         role = name.strip().lower()
         if not colon or role not in ROLES:
             raise UsageError(
-                f"{where}, line {number} begins with no role",
-                f"write one secret alone, or each line as 'role: SECRET', with a role of {', '.join(ROLES)}",
+                f"{where}, line {number} does not start with a role",
+                "write a single secret on its own, or write each line as 'role: SECRET', "
+                f"where the role is one of {', '.join(ROLES)}",
             )
         if role in found:
             raise UsageError(f"{where}, line {number}: the role {role} is repeated", "keep one of the lines")
@@ -136,7 +146,7 @@ def _as_bytes(value: object) -> bytes:
         value = value.encode()
     if not isinstance(value, (bytes, bytearray)) or not value.strip():
         raise UsageError(
-            "secret must be non-empty bytes or text", f"leave it out where the raft group has none, or {_FORMS}"
+            "secret must be a non-empty string or bytes", f"omit it if the Raft group has no secret, or {_FORMS}"
         )
     return bytes(value)
 
@@ -146,12 +156,12 @@ def _one_line(secret: bytes) -> bytes:
     if text is None:
         return secret.strip()
     if len(text.strip().splitlines()) > 1:
-        raise UsageError("the secret of a role has several lines", _FORMS)
+        raise UsageError("the secret of a role must be a single line, got several lines", _FORMS)
     return text.strip().encode()
 
 
 def _as_text(data: bytes) -> str | None:
-    """Return what an editor shows, without a byte order mark. None means that the bytes are not text."""
+    """Decode the data as UTF-8 or UTF-16, without any byte order mark. Returns None for binary data."""
     encoding = "utf-16" if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig"
     try:
         text = data.decode(encoding)
@@ -163,7 +173,7 @@ def _as_text(data: bytes) -> str | None:
 def _sized(secret: bytes, where: str, least: int) -> bytes:
     if not least <= len(secret) <= SECRET_MAX_BYTES:
         raise UsageError(
-            f"{where} holds {len(secret)} bytes",
-            f"a secret has {least} to {SECRET_MAX_BYTES} bytes: try 'openssl rand -hex 32'",
+            f"{where}: the secret is {len(secret)} bytes long",
+            f"a secret must have {least} to {SECRET_MAX_BYTES} bytes; generate one with 'openssl rand -hex 32'",
         )
     return secret

@@ -1,4 +1,4 @@
-"""The base of everything that reads a socket: bounded output, and one reason for its end, reported once."""
+"""The base class for socket connections. It bounds the output buffer, and reports the close exactly once."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tenure.cluster.platform.ports import Env
 logger = logging.getLogger(__name__)
 
 LINGER_S: Final = 1.0
-# A node that stops waits this long for its sockets to close.
-EMPTIED_WITHIN_S: Final = 3.0
+# How long a stopping node waits for its sockets to close.
+CLOSE_TIMEOUT_S: Final = 3.0
 
 
 class OpenSockets:
-    """The sockets that are still open. The event loop must not be closed before them."""
+    """Tracks the sockets that are still open, because they must be closed before the event loop is."""
 
     def __init__(self) -> None:
         self._transports: set[object] = set()
@@ -36,21 +36,21 @@ class OpenSockets:
         if not self._transports:
             self._empty.set()
 
-    async def emptied(self) -> None:
-        """Wait until all are closed, for at most ``EMPTIED_WITHIN_S``."""
+    async def wait_closed(self) -> None:
+        """Wait until all sockets are closed, for at most ``CLOSE_TIMEOUT_S``."""
         try:
-            await asyncio.wait_for(self._empty.wait(), EMPTIED_WITHIN_S)
+            await asyncio.wait_for(self._empty.wait(), CLOSE_TIMEOUT_S)
         except asyncio.TimeoutError:
-            logger.warning("net.sockets_left count=%d within_s=%g", len(self), EMPTIED_WITHIN_S)
+            logger.warning("net.sockets_left count=%d within_s=%g", len(self), CLOSE_TIMEOUT_S)
 
 
 class Stream(asyncio.Protocol):
-    """A socket and its end.
+    """An asyncio protocol with a bounded output buffer, which records why its connection was closed.
 
     Attributes:
-        heard_at: ``env.clock()`` at the last received data.
-        plain_socket: the transport's socket, unless TLS is in between.
-        reason: why it was closed; None while it is open. Nothing is delivered or written once it is set.
+        heard_at: the value of ``env.clock()`` when data was last received.
+        plain_socket: the transport's socket, or None if TLS is in use.
+        reason: why the stream was closed, or None while it is open. Nothing is delivered or written once it is set.
     """
 
     def __init__(self, env: Env, buffer_max: int, open_sockets: OpenSockets | None = None) -> None:
@@ -62,7 +62,7 @@ class Stream(asyncio.Protocol):
         self._open_sockets = open_sockets
 
     def attach(self, transport: Any) -> None:
-        """Become the protocol of this socket."""
+        """Start using ``transport``, and set its output buffer limit."""
         self.transport = transport
         self.plain_socket = transport.get_extra_info("socket")
         # The transport calls pause_writing when more than this is queued.
@@ -73,34 +73,35 @@ class Stream(asyncio.Protocol):
             self._open_sockets.add(transport)
         self.attach(transport)
 
-    def hand_over(self, heir: Stream) -> None:
-        """Make ``heir`` the protocol of this socket. This stream gets no more callbacks."""
+    def hand_over(self, successor: Stream) -> None:
+        """Make ``successor`` the protocol of this socket. This stream then receives no more callbacks."""
         transport, self.transport = self.transport, None
         self.reason = "handed over"
-        heir._open_sockets = self._open_sockets
-        transport.set_protocol(heir)
-        heir.attach(transport)
+        successor._open_sockets = self._open_sockets
+        transport.set_protocol(successor)
+        successor.attach(transport)
 
     def pause_writing(self) -> None:
-        self.close(f"more than {self._buffer_max} bytes wait to be sent: the other side does not read", abort=True)
+        reason = f"more than {self._buffer_max} bytes are waiting to be sent: the other side is not reading"
+        self.close(reason, abort=True)
 
     def resume_writing(self) -> None:
-        """Do nothing: ``pause_writing`` has closed the stream."""
+        """Do nothing, because ``pause_writing`` has already closed the stream."""
 
     def secured(self, session: TlsSession) -> None:
-        """TLS is established on this connection."""
+        """Called when the TLS handshake has completed."""
 
     def insecure(self, reason: str, *, plain: bool) -> None:
-        """TLS failed. ``plain``: the other side does not use it."""
+        """Called when TLS has failed. ``plain`` is true if the other side does not use TLS."""
         del plain
         self.close(f"TLS: {reason}", abort=True)
 
     def close(self, reason: str = "", *, abort: bool = False) -> None:
-        """Close the socket. Unless ``abort``, data that waits is still sent, for at most ``LINGER_S``."""
+        """Close the socket. Unless ``abort`` is true, buffered data is flushed for up to ``LINGER_S`` seconds."""
         if self.reason is not None:
             return
         self.reason = reason or "closed by this side"
-        # Later, so that the caller does not run into its own callback.
+        # Defer the callback, so that it does not run inside the owner's own call to close.
         self.env.call_soon(self.ended, self.reason)
         if self.transport is None:
             return
@@ -118,4 +119,4 @@ class Stream(asyncio.Protocol):
             self.ended(self.reason)
 
     def ended(self, reason: str) -> None:
-        """Called once after either side has closed it. The socket itself may stay open a little longer."""
+        """Called once after either side has closed the stream. The socket itself may stay open a little longer."""

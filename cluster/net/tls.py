@@ -1,8 +1,9 @@
-"""TLS without I/O: it converts between the bytes of a socket and plain bytes.
+"""TLS without I/O: converts between encrypted socket data and plaintext.
 
-Both sides show a certificate of the same authority. The dialer checks that the other certificate names the host that it dialed. A node
-checks the names of peers only (``names``), since clients have no fixed host. TLS 1.2 is the minimum. Sessions are never resumed, so that
-every connection is checked against the certificates of today.
+Both sides present a certificate from a trusted authority. The dialer checks that the other certificate is valid for the
+host that it dialed. A node checks the host name only for peers (see ``names``), because clients have no fixed host. TLS
+1.2 is the minimum version. Sessions are never resumed, so every connection is verified against the current
+certificates.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 from tenure.core.errors import UsageError
 
-# OpenSSL never frees the largest buffer that a connection has needed. So it gets the data of one record at a time.
+# Feed OpenSSL one TLS record's worth of data at a time, because it never shrinks a connection's buffers.
 _PIECE: Final = 1 << 14
 _HANDSHAKE_RECORD: Final = 22
 _ALERT_RECORD: Final = 21
@@ -24,7 +25,10 @@ BINDING: Final = "tls-unique"
 
 
 class TlsFailure(Exception):
-    """The TLS connection cannot be used. The text says why, for an operator. ``plain``: the other side does not use TLS."""
+    """The TLS connection is unusable. The message explains why, for an operator.
+
+    ``plain`` is true if the other side does not use TLS at all.
+    """
 
     def __init__(self, text: str, *, plain: bool = False) -> None:
         super().__init__(text)
@@ -33,12 +37,12 @@ class TlsFailure(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Files for TLS, in PEM format. They are read once, when the node or client starts.
+    """The paths of the PEM files for TLS. They are read once, when the node or client starts.
 
     Attributes:
-        cert: this side's certificate, followed by any intermediate ones.
-        key: its private key, not encrypted.
-        ca: the certificates of the authorities that sign the nodes' and clients' certificates. No others are accepted.
+        cert: this side's certificate, followed by any intermediate certificates.
+        key: the certificate's private key, which must not be encrypted.
+        ca: the certificates of the authorities that sign node and client certificates. No other authority is trusted.
     """
 
     cert: str
@@ -50,7 +54,7 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
-    # Without tickets, nobody can resume a session that an older certificate began.
+    # Disable session tickets, so that a session started with an old certificate cannot be resumed.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     for what, path in (("cert", files.cert), ("key", files.key), ("ca", files.ca)):
         _readable(what, path)
@@ -58,26 +62,27 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
         context.load_cert_chain(files.cert, files.key, password=_no_password)
     except _Encrypted:
         raise UsageError(
-            f"tls key {files.key!r} is encrypted", "a node cannot type a password: store the key without, and mode 0600"
+            f"tls key {files.key!r} is encrypted",
+            "store the key without a password, and protect it with file mode 0600",
         ) from None
     except (ssl.SSLError, ValueError) as error:
         why = getattr(error, "reason", None) or "not PEM"
         raise UsageError(
-            f"tls cert {files.cert!r} and key {files.key!r} cannot be used: {_words(str(why))}",
-            "give a PEM certificate and its own PEM key",
+            f"tls cert {files.cert!r} and key {files.key!r} cannot be used: {_readable_reason(str(why))}",
+            "pass a PEM certificate and its matching PEM key",
         ) from None
     try:
         context.load_verify_locations(files.ca)
     except (ssl.SSLError, ValueError):
         raise UsageError(
-            f"tls ca {files.ca!r} holds no certificate",
-            "give the PEM certificate of the authority that signed the others",
+            f"tls ca {files.ca!r} contains no certificate",
+            "pass the PEM certificate of the authority that signed the node and client certificates",
         ) from None
     return context
 
 
 class _Encrypted(Exception):
-    """The key needs a password."""
+    """The private key is protected by a password."""
 
 
 def _no_password() -> str:
@@ -91,7 +96,7 @@ def _readable(what: str, path: str) -> None:
     except (OSError, ValueError, TypeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a path"
         raise UsageError(
-            f"tls {what} {path!r}: {reason}", f"name a PEM file that this user may read (--tls-{what})"
+            f"tls {what} {path!r}: {reason}", f"pass the path of a PEM file that this user can read (--tls-{what})"
         ) from None
     if marked:
         # OpenSSL would silently skip the first certificate.
@@ -99,10 +104,10 @@ def _readable(what: str, path: str) -> None:
 
 
 class Credentials:
-    """The certificates of one node or client, for all its connections."""
+    """The loaded certificates of a node or client, shared by all its connections."""
 
     def __init__(self, files: Tls) -> None:
-        """Read the files. Raises UsageError with the file's name, the reason and a hint, and nothing of a key."""
+        """Load the files. Raises UsageError, whose message names the file but never includes key material."""
         if not isinstance(files, Tls):
             raise UsageError(
                 f"tls must be a tenure.cluster.Tls, not {type(files).__name__}",
@@ -114,7 +119,7 @@ class Credentials:
         self._accepting.num_tickets = 0
 
     def dialing(self, host: str) -> TlsSession:
-        """Return a session for dialing ``host``, which the other side's certificate must name."""
+        """Return a session for connecting to ``host``. The other side's certificate must be valid for that host."""
         return TlsSession(self._dialing, host)
 
     def accepting(self) -> TlsSession:
@@ -122,11 +127,11 @@ class Credentials:
 
 
 class TlsSession:
-    """One connection.
+    """The TLS state of one connection.
 
     Attributes:
-        done: the handshake is complete, as far as this side knows. With TLS 1.3 a dialer learns only later that its certificate was
-            refused: ``receive`` raises then.
+        done: the handshake is complete from this side's point of view. With TLS 1.3, a dialer learns only afterward
+            that its certificate was rejected, and ``receive`` raises at that point.
     """
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
@@ -134,7 +139,7 @@ class TlsSession:
         self._host = host
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        # Created with the first byte, so that a silent caller costs nothing.
+        # Created lazily on the first byte, so that an idle connection uses almost no memory.
         self._object: ssl.SSLObject | None = None
         self._sent: list[bytes] = []
         self._heard = False
@@ -152,14 +157,14 @@ class TlsSession:
                     self._incoming, self._outgoing, server_side=not self.dials, server_hostname=self._host
                 )
             except ValueError as error:
-                # Names that cannot be encoded raise it, too.
-                raise TlsFailure(f"{self._host!r} cannot be a name in a certificate: {error}") from None
+                # This includes the UnicodeError for a host name that cannot be encoded.
+                raise TlsFailure(f"{self._host!r} is not a valid host name for TLS: {error}") from None
         return self._object
 
     def begin(self) -> None:
-        """Create the first bytes, if this side sends first."""
+        """Start the handshake if this side is the dialer."""
         if self.dials:
-            self._shake(self._open())
+            self._handshake(self._open())
 
     def outgoing(self) -> bytes:
         """Return the bytes to send now."""
@@ -169,9 +174,12 @@ class TlsSession:
         return data
 
     def receive(self, data: bytes) -> bytes:
-        """Take bytes from the socket and return the plain bytes in them. Check ``outgoing`` afterwards, even if this raises TlsFailure."""
+        """Decrypt data from the socket, and return the plaintext.
+
+        Always send ``outgoing`` afterward, even if this raises TlsFailure.
+        """
         if not self._heard and data[0] not in (_HANDSHAKE_RECORD, _ALERT_RECORD):
-            raise TlsFailure("the other side speaks without TLS", plain=True)
+            raise TlsFailure("the other side does not use TLS", plain=True)
         self._heard = True
         tls = self._open()
         plain: list[bytes] = []
@@ -179,7 +187,7 @@ class TlsSession:
             if self._ended:
                 break
             self._incoming.write(piece)
-            if self.done or self._shake(tls):
+            if self.done or self._handshake(tls):
                 self._read(tls, plain)
         return b"".join(plain)
 
@@ -193,10 +201,10 @@ class TlsSession:
             pass
         except ssl.SSLError as error:
             raise TlsFailure(_why(error)) from None
-        # The other side has announced the end. OpenSSL would only store further bytes.
+        # The other side has sent close_notify. Ignore any further data, which OpenSSL would buffer without limit.
         self._ended = True
 
-    def _shake(self, tls: ssl.SSLObject) -> bool:
+    def _handshake(self, tls: ssl.SSLObject) -> bool:
         try:
             tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -207,30 +215,31 @@ class TlsSession:
         return True
 
     def send(self, data: bytes) -> None:
-        """Encrypt data for ``outgoing``. Call this only when ``done``."""
+        """Encrypt data and queue it for ``outgoing``. Call this only after the handshake is ``done``."""
         tls = self._open()
         for piece in _pieces(data):
             tls.write(piece)
             self._sent.append(self._outgoing.read())
 
     def end(self) -> None:
-        """Announce the end of the data, in a way that nobody in between can forge."""
+        """Send close_notify, which marks the end of the data in a way that an attacker cannot forge."""
         if self.done:
             try:
                 self._open().unwrap()
             except ssl.SSLError:
-                # The other side has not announced its own end. Do not wait for that.
+                # The other side has not sent its own close_notify yet, and there is no need to wait for it.
                 return
 
     def binding(self) -> bytes:
-        """Return a value that only the two ends of this connection know: the first Finished message of its TLS handshake.
+        """Return the channel binding: the first Finished message of the TLS handshake.
 
-        An attacker in between has two connections, with different values.
+        Only the two ends of this connection know the value. A man-in-the-middle has two connections with different
+        values.
         """
         return self._open().get_channel_binding(BINDING) or b""
 
     def names(self, host: str) -> bool:
-        """Return whether the other side's certificate names ``host``, a name or an IP address."""
+        """Return whether the other side's certificate is valid for ``host``, a DNS name or an IP address."""
         certificate: Any = self._open().getpeercert() or {}
         return any(_matches(kind, value, host) for kind, value in certificate.get("subjectAltName", ()))
 
@@ -254,17 +263,17 @@ def _matches(kind: str, value: str, host: str) -> bool:
     return pattern == name
 
 
-def _words(reason: str) -> str:
+def _readable_reason(reason: str) -> str:
     return reason.replace("_", " ").lower()
 
 
 def _why(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the other side's certificate is refused: {error.verify_message.rstrip('.')}"
-    reason = _words(error.reason or "the other side closed during the TLS handshake")
+        return f"the other side's certificate was rejected: {error.verify_message.rstrip('.')}"
+    reason = _readable_reason(error.reason or "the other side closed during the TLS handshake")
     if "alert" in reason:
         said = reason.partition("alert ")[2] or reason
-        return f"the other side refused this side's TLS or certificate: {said}"
+        return f"the other side rejected this side's certificate or TLS settings: {said}"
     if reason == "peer did not return a certificate":
         return "the other side has no certificate"
     return reason

@@ -1,4 +1,4 @@
-"""Functions that exist twice: in Python, which is the reference, and in compiled code for the fast path."""
+"""Decides whether the compiled fast path may replace its Python reference implementation."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from tenure.core.runtime.switches import switch_is_on
 
 
 class Reference:
-    """The functions in Python that one compiled form stands for, by class, as they were written."""
+    """Remembers the original Python methods, per class, that one compiled implementation replaces."""
 
     def __init__(self, functions: Mapping[type, Sequence[str]]) -> None:
         self.functions = {owner: {name: vars(owner)[name] for name in names} for owner, names in functions.items()}
 
     def describes(self, whole: object) -> bool:
-        """Whether an object and its parts still have these functions. If a test has replaced one, the compiled form is wrong.
+        """Return whether ``whole`` and its attributes still use the original methods.
 
-        With ``TENURE_FAST_PATH=0`` the answer is always no, so that a debugger can stop in these functions.
+        If a test has patched one of them, the compiled code no longer matches and must not be used. With
+        ``TENURE_FAST_PATH=0`` this always returns False, so that a debugger can stop in the Python methods.
         """
         if not switch_is_on("TENURE_FAST_PATH", default=True):
             return False

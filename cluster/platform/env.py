@@ -1,6 +1,6 @@
-"""The real environment of a node or raft client: connections, disks and threads of this machine.
+"""The production ``Env`` of a node or Raft client, backed by real sockets, files and threads.
 
-Knows: asyncio, os. Must not know: Raft, leases, the protocol.
+This module is independent of Raft, leases and the wire protocol.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tenure.core.runtime.forks import release_connection_after_fork
 
 
 def is_numeric(host: str) -> bool:
-    """Return whether the host is an IP address, with nothing to resolve."""
+    """Return whether the host is an IP address, which needs no DNS lookup."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -35,13 +35,13 @@ def is_numeric(host: str) -> bool:
 
 
 def _end_unwanted(task: asyncio.Task[Any]) -> None:
-    """Close the connection of a dial that was given up and succeeded anyway."""
+    """Close a connection that was established after its attempt had been cancelled."""
     if not task.cancelled() and task.exception() is None:
         task.result()[0].abort()
 
 
 class _SyncThread(SyncedWrites):
-    """See ``ports.SyncThread``. Raises OSError or RuntimeError if the system refuses descriptors or a thread."""
+    """See ``ports.SyncThread``. Raises OSError or RuntimeError if the system is out of descriptors or threads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -57,7 +57,7 @@ class _SyncThread(SyncedWrites):
 
 
 class RealEnv(LoopEnv):
-    """See ``ports.Env``: this machine, on one asyncio loop."""
+    """Implements ``ports.Env`` for this machine, on one asyncio event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
@@ -87,18 +87,20 @@ class RealEnv(LoopEnv):
         return transport, protocol
 
     async def _connect(self, address: Address, factory: Callable[[], asyncio.Protocol], until: float) -> Any:
-        """Resolve the host and try its addresses in turn. Each gets an equal share of the time left, since the first may never answer.
+        """Resolve the host and try its addresses in turn.
 
-        Resolving is a step of its own because uvloop logs an error for a cancelled ``create_connection`` that still resolves.
+        Each address gets an equal share of the remaining time, because the first one may never respond. The host is
+        resolved in a separate step because uvloop logs an error when ``create_connection`` is cancelled during
+        resolution.
         """
         if is_numeric(address.host):
-            # asyncio resolves these on its threads as well, and names that nobody answers for may block them all.
+            # Skip getaddrinfo, because it runs in asyncio's thread pool, which hanging DNS lookups may have exhausted.
             return await self._loop.create_connection(factory, address.host, address.port)
         failure: Exception | None = None
         try:
             found = await self._loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         except RuntimeError as error:
-            # asyncio resolves on threads, and the system may refuse another one.
+            # asyncio resolves names in a thread, and the system may be unable to start one.
             raise OSError(f"{address.host} cannot be resolved: {error}") from error
         for left, (*_, target) in zip(range(len(found), 0, -1), found, strict=True):
             opening = self._loop.create_connection(factory, str(target[0]), int(target[1]))
@@ -109,7 +111,10 @@ class RealEnv(LoopEnv):
         raise failure or OSError(f"{address.host} has no address")
 
     async def _within(self, opening: Coroutine[Any, Any, Any], limit_s: float) -> Any:
-        """Raise TimeoutError after ``limit_s``. ``wait_for`` of Python 3.10 and 3.11 would lose a cancellation that meets a result."""
+        """Await ``opening``, and raise TimeoutError after ``limit_s`` seconds.
+
+        This avoids ``wait_for``, which on Python 3.10 and 3.11 swallows a cancellation that coincides with the result.
+        """
         task = self._loop.create_task(opening)
         wanted = False
         try:
@@ -120,7 +125,7 @@ class RealEnv(LoopEnv):
                 task.cancel()
                 task.add_done_callback(_end_unwanted)
         if not wanted:
-            raise TimeoutError("no answer")
+            raise TimeoutError("no response")
         return task.result()
 
     def disk(self, directory: str) -> Disk:
@@ -141,14 +146,14 @@ class RealEnv(LoopEnv):
         return thread
 
     def _on_thread(self, name: str, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
-        """Run on the thread of this name, which starts with its first job and ends with ``close``."""
+        """Run ``work`` on the named thread, which starts with its first job and stops on ``close``."""
         jobs = self._jobs.get(name)
         if jobs is None:
             jobs = queue.SimpleQueue()
             try:
                 threading.Thread(target=self._run_jobs, args=(jobs,), name=name, daemon=True).start()
             except RuntimeError as error:
-                # The system refused a thread. The next job tries again.
+                # The system could not start a thread. The next job will try again.
                 self._loop.call_soon_threadsafe(done, error)
                 return
             self._jobs[name] = jobs
@@ -170,11 +175,11 @@ class RealEnv(LoopEnv):
         logs.log_in_background()
         while (job := jobs.get()) is not None:
             job()
-            # What it refers to may be large, and the next job may be far away.
+            # Drop the reference now, because the job may hold a lot of memory and the next one may not come soon.
             del job
 
     def close(self) -> None:
-        """Stop the threads when they have done their queued jobs."""
+        """Stop the threads once they have finished their queued jobs."""
         for jobs in self._jobs.values():
             jobs.put(None)
         self._jobs.clear()

@@ -1,6 +1,7 @@
-"""Files of this machine: data directories and locks.
+"""File system access: data directories and file locks.
 
-Recovery replaces a data directory by another that it made beside it (``replace``). A node refuses to start where that was interrupted.
+Recovery builds a new data directory next to the old one and swaps the two (see ``replace``). A node refuses to start if
+that swap was interrupted.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ META: Final = "meta"
 
 
 class LockedFile:
-    """A file that only this process has locked, until ``close`` or the end of the process."""
+    """An exclusive lock on a file, held until ``close`` is called or the process exits."""
 
     def __init__(self, path: str) -> None:
-        """Raises OSError; BlockingIOError if another process has the lock."""
+        """Lock the file. Raises BlockingIOError if another process holds the lock, and OSError for other failures."""
         self._path = path
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -40,26 +41,26 @@ class LockedFile:
 
     @property
     def in_place(self) -> bool:
-        """Whether the path still names this file. Another process can lock the path if not."""
+        """Whether the path still refers to the locked file. If it does not, another process can lock the same path."""
         try:
             return os.path.samestat(os.fstat(self._fd), os.stat(self._path))
         except OSError:
             return False
 
     def write_note(self, text: str) -> None:
-        """Replace the file's text, for people. A full disk is no error."""
+        """Replace the file's contents with a note for operators. Errors such as a full disk are ignored."""
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, text.encode(), 0)
 
     def close(self) -> None:
-        """Unlock. Idempotent."""
+        """Release the lock. Calling this again does nothing."""
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
 
 
-# Files of a node.
+# A node's data files.
 
 
 class RealFile(WritableFile):
@@ -75,7 +76,7 @@ class RealFile(WritableFile):
         os.ftruncate(self._fd, size)
 
     def preallocate(self, size: int) -> None:
-        """Extend the file with zeros to at least this size. The system reserves the space if it can."""
+        """Extend the file with zeros to at least ``size`` bytes, reserving disk space where the system supports it."""
         if hasattr(os, "posix_fallocate"):
             try:
                 os.posix_fallocate(self._fd, 0, size)
@@ -91,7 +92,7 @@ class RealFile(WritableFile):
 
 
 def sync_directory(path: str) -> None:
-    """Make created, renamed and removed names survive a power cut. Raises OSError."""
+    """Sync a directory, so that file creations, renames and deletions survive a power failure. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -106,7 +107,10 @@ def read_file(path: str, limit: int) -> bytes:
 
 
 def write_file(path: str, data: bytes) -> None:
-    """Write a whole file, or none: it gets its name when it is synced. Only its owner may read it. Raises OSError."""
+    """Write a file atomically, by syncing a temporary file and renaming it.
+
+    The file is readable only by its owner. Raises OSError.
+    """
     beside = f"{path}.{os.getpid()}.new"
     fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
@@ -124,7 +128,7 @@ def write_file(path: str, data: bytes) -> None:
 
 
 class RealDisk:
-    """See ``ports.Disk``. Keeps the directory locked until ``close``."""
+    """Implements ``ports.Disk``. The directory stays locked until ``close``."""
 
     LOCK_NAME = "lock"
 
@@ -134,16 +138,17 @@ class RealDisk:
         self._create()
         self._lock = LockedFile(self._path(self.LOCK_NAME))
         try:
-            # A recovery may have replaced the directory since the first check. It needs this lock, so none can from now on.
+            # Check again, because a recovery may have replaced the directory since the first check. Recovery needs this
+            # lock, so it cannot happen from now on.
             refuse_interrupted_recovery(directory)
             if not self._lock.in_place:
-                raise BlockingIOError(errno.EWOULDBLOCK, "this is the lock of a directory that was replaced")
+                raise BlockingIOError(errno.EWOULDBLOCK, "the directory was replaced while it was being locked")
         except BaseException:
             self._lock.close()
             raise
 
     def _create(self) -> None:
-        """Create the directory and its missing parents, so that they survive a power cut."""
+        """Create the directory and any missing parents, and sync them so that they survive a power failure."""
         path, missing = os.path.abspath(self._directory), []
         while not os.path.exists(path):
             missing.append(path)
@@ -189,24 +194,24 @@ class RealDisk:
 # Replacing a data directory.
 
 
-def true_path(directory: str) -> str:
-    """Return the directory's path without symbolic links. Names beside it are made by appending to this."""
+def resolved_path(directory: str) -> str:
+    """Return the directory's path with symbolic links resolved. Recovery derives its sibling paths from this."""
     return os.path.realpath(directory)
 
 
 def refuse_interrupted_recovery(directory: str) -> None:
-    """Raise CoordinationError if a recovery left a directory beside and no node's data here.
+    """Raise CoordinationError if the directory has no node data but a recovery left a sibling directory.
 
-    A node that began empty there could grant names that are still held.
+    A node that started there with an empty state could grant leases that are still held.
     """
-    path = true_path(directory)
+    path = resolved_path(directory)
     beside = [each for each in (path + BEFORE, path + BESIDE) if os.path.isdir(each)]
     if beside and not _has_node_data(path):
         raise _interrupted(path, beside)
 
 
 def _has_node_data(path: str) -> bool:
-    """Return False only if there is certainly none: a directory that this user may not read could have some."""
+    """Return whether the directory may contain node data. An unreadable directory counts as having data."""
     try:
         os.stat(os.path.join(path, META))
     except OSError as error:
@@ -216,25 +221,27 @@ def _has_node_data(path: str) -> bool:
 
 def _interrupted(path: str, beside: list[str]) -> CoordinationError:
     if len(beside) > 1:
-        # No recovery starts where one of them exists, so this one ended between its two renames.
+        # A recovery never starts if either directory exists, so having both means that it stopped between its two
+        # renames.
         return CoordinationError(
-            f"there is no {os.path.join(path, META)!r}, and {path + BEFORE!r} is there: an earlier recover was interrupted",
+            f"{os.path.join(path, META)!r} is missing, but {path + BEFORE!r} exists: "
+            "an earlier recovery was interrupted",
             f"move {path!r} away if it exists, then rename {path + BESIDE!r} to {path!r}",
         )
     then = "start the node" if beside[0] == path + BESIDE else "recover again"
     return CoordinationError(
-        f"there is no {os.path.join(path, META)!r}, and {beside[0]!r} is there: "
-        "an earlier recover was interrupted, or this node was emptied since",
-        f"if this node was emptied on purpose, move {beside[0]!r} away; "
-        f"else move {path!r} away if it exists, rename {beside[0]!r} to {path!r}, and {then}",
+        f"{os.path.join(path, META)!r} is missing, but {beside[0]!r} exists: "
+        "an earlier recovery was interrupted, or this node's data was deleted afterward",
+        f"if you deleted the data on purpose, move {beside[0]!r} away; "
+        f"otherwise move {path!r} away if it exists, rename {beside[0]!r} to {path!r}, and {then}",
     )
 
 
 def refuse_unmovable(path: str) -> None:
-    """Raise UsageError if the directory cannot be renamed in its place. Changes nothing.
+    """Raise UsageError if the directory cannot be renamed within its parent. Nothing is changed.
 
-    It tries a rename onto a directory that is not empty, which never succeeds. The system reports every other obstacle first: a mount
-    point, a parent that this user may not write to, a file system that cannot move directories.
+    The test renames it onto a non-empty directory, which always fails. The system reports any other obstacle first,
+    such as a mount point, a read-only parent, or a file system that cannot rename directories.
     """
     try:
         taken = path + BEFORE + ".new"
@@ -249,18 +256,19 @@ def refuse_unmovable(path: str) -> None:
             return
         reason = "it is a mount point" if error.errno == errno.EBUSY else error.strerror
         raise UsageError(
-            f"data directory {path!r} cannot be replaced by another: {reason}",
-            "copy it to a directory beside which others can be made, recover that one, and copy it back into this one, emptied",
+            f"data directory {path!r} cannot be replaced: {reason}",
+            "copy it into a writable parent directory, recover the copy, then empty the original and copy the "
+            "result back",
         ) from None
 
 
 def replace(path: str) -> None:
-    """Put the directory that was made beside ``path`` in its place, and keep the old one under another name.
+    """Swap the recovered directory into ``path``, and keep the old directory under another name.
 
-    ``refuse_interrupted_recovery`` finds out if the process ends between the two renames.
+    If the process dies between the two renames, ``refuse_interrupted_recovery`` detects that later.
 
     Raises:
-        CoordinationError: a node that started in between has created the directory again.
+        CoordinationError: a node was started between the renames and created the directory again.
     """
     os.rename(path, path + BEFORE)
     try:

@@ -1,4 +1,4 @@
-"""What the operating system gives to this process, for people who look for trouble."""
+"""Reads this process's resource limits and machine id, for diagnostics."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ _CGROUP: Final = "/proc/self/cgroup"
 
 
 def describe() -> dict[str, Any]:
-    """``machine``: the same text for all processes of one running machine, containers included; empty where the system has none.
+    """Return the machine's identity and this process's resource limits.
 
-    ``descriptors_max`` and ``memory_bytes``: how many files and sockets, and how much memory this process can have; 0: no limit is known.
+    ``machine`` is the kernel's boot id, which all processes and containers on a machine share. It is empty if the
+    system has none. ``descriptors_max`` is the limit on open files and sockets, or 0 if there is no limit.
+    ``memory_bytes`` is the physical memory or the cgroup limit, whichever is lower.
     """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return {
@@ -31,7 +33,7 @@ def _memory_bytes() -> int:
 
 
 def _read(path: str) -> str:
-    """A small file of the system; empty if there is none."""
+    """Return the contents of a small system file, or an empty string if it cannot be read."""
     try:
         with open(path, encoding="ascii") as file:
             return file.read().strip()

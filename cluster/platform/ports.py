@@ -1,7 +1,7 @@
-"""The interfaces between the parts of a node.
+"""The interfaces between the components of a node.
 
-Knows: what each part needs from the others. Must not know: how they do it. Clocks, timers, random numbers, sockets, files and threads all
-come through ``Env``, so that a simulation can run the same code.
+Components depend on these interfaces rather than on each other's implementations. They access clocks, timers, random
+numbers, sockets, files and threads only through ``Env``, so that the simulation can run the same code.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tenure.core.runtime.env import Timers
 
 
 class Listener(Protocol):
-    """A listening socket. ``address`` has the real port, even if 0 was asked for."""
+    """A listening socket. ``address`` has the port that was actually bound, even if port 0 was requested."""
 
     @property
     def address(self) -> Address: ...
@@ -40,7 +40,7 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """The files of one data directory, by their names in it. Every call may raise OSError."""
+    """The files in one data directory, addressed by relative name. Any method may raise OSError."""
 
     def open(self, name: str, *, create: bool = False) -> File: ...
     def exists(self, name: str) -> bool: ...
@@ -54,17 +54,20 @@ class Disk(Protocol):
 
 
 class SyncThread(Protocol):
-    """A thread that only makes bytes durable. It never needs the interpreter, which a busy application keeps for milliseconds."""
+    """A thread that writes and syncs data without the GIL, which a busy application can hold for milliseconds."""
 
     def write(self, file: File, data: bytes, offset: int, done: Callable[[BaseException | None], None]) -> None:
-        """Write and sync. Then call ``done`` on the loop with the OSError or None. Wait for that before the next write."""
+        """Write and sync ``data``, then call ``done`` on the event loop with an OSError or None.
+
+        Do not start another write until ``done`` has been called.
+        """
 
     def stop(self, within_s: float) -> bool:
-        """End the thread, and call no ``done`` any more. Returns False if it still writes after this time."""
+        """Stop the thread and its callbacks. Returns False if it is still writing after ``within_s`` seconds."""
 
 
 class Env(Timers, Protocol):
-    """The environment of a node or client. Times are in seconds. Call the methods on the thread of the event loop."""
+    """The environment of a node or client. Times are in seconds. Call the methods on the event loop's thread."""
 
     async def listen(
         self,
@@ -73,7 +76,11 @@ class Env(Timers, Protocol):
         backlog: int = 1024,
         make_room: Callable[[], bool] | None = None,
     ) -> Listener:
-        """Accept connections. ``make_room`` is called when file descriptors are short. It closes a connection, or returns False."""
+        """Start accepting connections.
+
+        ``make_room`` is called when file descriptors run low. It must close a connection and return True, or return
+        False if it cannot.
+        """
 
     async def dial(
         self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float
@@ -81,31 +88,31 @@ class Env(Timers, Protocol):
         """Open a connection without blocking the loop. Raises OSError or TimeoutError."""
 
     def disk(self, directory: str) -> Disk:
-        """Create and lock a data directory. Raises OSError; BlockingIOError if another process has it."""
+        """Create and lock a data directory. Raises OSError, or BlockingIOError if another process holds the lock."""
 
     def on_disk_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
-        """Run ``work`` on the thread for slow disk calls, in order. Then call ``done`` on the loop with its error or None."""
+        """Queue ``work`` on the thread for slow disk calls, then call ``done`` on the loop with its error or None."""
 
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
-        """Do the same on another thread, for long computations that release the interpreter."""
+        """Like ``on_disk_thread``, but use a separate thread for long computations that release the GIL."""
 
     def start_sync_thread(self) -> SyncThread | None:
-        """Return None if there can be none now. Use the disk thread then."""
+        """Start a sync thread. Returns None if that is not possible now, in which case use ``on_disk_thread``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """How one side of a connection introduces itself in the handshake.
+    """The identity that one side of a connection sends in the handshake.
 
     Attributes:
         role: ``"peer"``, ``"client"`` or ``"admin"``.
-        node_id: a peer's advertised address, or a client's name for people, ``hostname:pid``.
-        incarnation: 16 bytes: the id of a peer's data directory, or of a client's process.
+        node_id: a peer's advertised address, or a client's display name such as ``hostname:pid``.
+        incarnation: 16 random bytes that identify a peer's data directory or a client's process.
         cluster_id: 16 bytes, or empty while it is unknown.
-        info: for peers: ``{"blank": bool, "joined": bool, "formed": {node id: incarnation}, "peers": [node id, …],
-            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "group_level": int}``. For ``silence_ms`` after it has heard a
-            leader, the peer refuses its vote.
-        level: the highest format level that this side reads.
+        info: for peers, ``{"blank": bool, "joined": bool, "formed": {node id: incarnation}, "peers": [node id, …],
+            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "group_level": int}``. The peer refuses to
+            vote for ``silence_ms`` after its last message from a leader.
+        level: the highest format level that this side can read.
     """
 
     role: str
@@ -117,18 +124,24 @@ class Hello:
 
     @property
     def boot(self) -> Any:
-        """What tells apart two processes with the same node id: see ``boot_of``."""
+        """A value that distinguishes two processes with the same node id. See ``boot_of``."""
         return self.info.get("boot")
 
 
 def boot_of(boot_key: bytes) -> bytes:
-    """Return what a node shows of its process's key. Only processes of its machine get the key, so only they can report its end."""
+    """Return the public hash of a node's boot key.
+
+    Only processes on the same machine learn the key itself, so only they can report that the node has died.
+    """
     return hashlib.sha256(boot_key).digest()[:8]
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """A node's answer to a client that it accepts. ``epoch`` is 0 if it is not the raft leader. ``leader`` is an address, or empty."""
+    """The last handshake message, which a node sends to a client that it accepts.
+
+    ``epoch`` is 0 unless the node is the Raft leader. ``leader`` is the leader's address, or empty if it is unknown.
+    """
 
     node_id: str
     cluster_id: bytes
@@ -137,10 +150,13 @@ class Welcome:
 
 
 class Connection(Protocol):
-    """An authenticated connection, over a socket or in memory. Whole frames go out; any pieces of frames come in.
+    """An authenticated connection, over a socket or in memory.
 
-    The owner sets ``on_data`` and ``on_closed`` as soon as it gets the connection. Nothing is delivered before that. ``on_closed`` is
-    called exactly once, with the reason, also after ``close``. ``reason`` is None while the connection is open.
+    Writes must be complete frames, but received data may be split at any point.
+
+    The owner sets ``on_data`` and ``on_closed`` as soon as it gets the connection, and nothing is delivered before
+    then. ``on_closed`` is called exactly once with the reason, even when the owner calls ``close`` itself. ``reason``
+    is None while the connection is open.
     """
 
     id: int
@@ -151,10 +167,10 @@ class Connection(Protocol):
     on_closed: Callable[[str], None]
 
     def write(self, data: bytes) -> None:
-        """Queue whole frames. A full buffer closes the connection. On a closed connection this does nothing."""
+        """Queue complete frames. A full buffer closes the connection, and a closed connection ignores writes."""
 
     def ask(self, waiting: dict[int, Any], number: int, request: object, frame: bytes, timeout_ms: int) -> bytes | None:
-        """Write a request on its caller's thread, if this connection can do that: see ``SharedSocket.ask``."""
+        """Send a request directly from the calling thread, if supported. See ``SharedSocket.ask``."""
 
     def unsent(self) -> int:
         """Return the number of written bytes that have not left this process yet."""
@@ -163,10 +179,10 @@ class Connection(Protocol):
 
 
 class PeerNetwork(Protocol):
-    """Carries frames between the nodes of a raft group, in order, over at most one connection per peer.
+    """Delivers frames between the nodes of a Raft group, in order, over at most one connection per peer.
 
-    A frame is a payload (msgpack bytes) without its length prefix. Frames are delivered only between ``on_connected`` and
-    ``on_disconnected`` of their connection.
+    A frame is a msgpack payload without its length prefix. Frames are delivered only between the ``on_connected`` and
+    ``on_disconnected`` calls for their connection.
     """
 
     on_frame: Callable[[str, bytes], None]
@@ -174,13 +190,13 @@ class PeerNetwork(Protocol):
     on_disconnected: Callable[[str], None]
 
     def send(self, peer: str, payload: bytes) -> bool:
-        """Return False if the peer is not connected, or if its buffer is full, which closes the connection."""
+        """Send a payload. Returns False if the peer is not connected, or was disconnected for a full buffer."""
 
     def send_encoded(self, peer: str, frame: bytes) -> bool:
-        """Send a frame that has its length prefix. So it can be encoded once for all peers."""
+        """Send a frame that already has its length prefix, so that it can be encoded once for all peers."""
 
     def refusals(self) -> dict[str, CoordinationError]:
-        """Return why this node and a peer do not accept each other, by peer. Peers that do not answer are not in it."""
+        """Return the error for each peer whose handshake was rejected. Unreachable peers are not included."""
 
     def connected(self) -> frozenset[str]: ...
     def add_peer(self, peer: str) -> None: ...
@@ -189,41 +205,49 @@ class PeerNetwork(Protocol):
 
 
 class Content(Protocol):
-    """Bytes, or something that makes them as you take slices. Take each part once, from the beginning to the end, on any thread."""
+    """Bytes, or an object that generates them lazily when sliced.
+
+    Read each part only once, in order from start to end. Any thread may do so.
+    """
 
     def __len__(self) -> int: ...
     def __getitem__(self, part: slice, /) -> bytes: ...
 
 
 class StateMachine(Protocol):
-    """The state that the log changes. Calls come in the log's order and raise only the errors named here."""
+    """The replicated state machine. Methods are called in log order, and raise only the errors documented here."""
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        """Apply a committed command. The engine's own entries are left out.
+        """Apply a committed command. Raft's internal entries are not passed to this method.
 
-        Raises CoordinationError if this node does not know its format. Nothing was applied then, and no later command may be.
+        Raises CoordinationError if this node does not support the command's format. In that case nothing was applied,
+        and no later command may be applied either.
         """
 
     def freeze(self) -> Callable[[], Content]:
-        """Return a function that encodes the current state. Call it once, on any thread, while this goes on applying."""
+        """Capture the current state, and return a function that encodes it.
+
+        Call that function once, on any thread. Commands can still be applied while it runs.
+        """
 
     def estimated_bytes(self) -> int:
-        """Return about how large a snapshot would be now, or less."""
+        """Estimate the current size of a snapshot in bytes. The estimate may be too low."""
 
     def restore(self, state: bytes) -> None:
-        """Replace the state. Raises ValueError if the bytes are not a state."""
+        """Replace the state with a snapshot. Raises ValueError if the snapshot is invalid."""
 
     def role_changed(self, leading: bool, term: int, leader: str | None) -> None:
-        """This node became the raft leader or lost that role, or it learned the leader's address, or that there is none."""
+        """Called when this node gains or loses leadership, or when the known leader changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeOutcome:
-    """The result of a change of the raft group.
+    """The result of a membership change or a leadership transfer.
 
     Attributes:
-        kind: ``"refused"``: nothing was changed. ``"unsure"``: this node no longer leads; ask the next leader.
-        text, hint: why it was refused.
+        kind: ``"done"``, ``"refused"`` if nothing was changed, or ``"unsure"`` if this node lost leadership and the
+            request should be retried on the next leader.
+        text, hint: the error message and hint for a refusal.
         again: whether the same request may succeed later.
     """
 
@@ -234,7 +258,7 @@ class ChangeOutcome:
 
 
 class ReplicatedLog(Protocol):
-    """The replicated log, as the server uses it."""
+    """The interface of the replicated log that the server uses."""
 
     @property
     def node_id(self) -> str: ...
@@ -244,37 +268,44 @@ class ReplicatedLog(Protocol):
     def is_leader(self) -> bool: ...
     @property
     def leader(self) -> str | None:
-        """The advertised address of the raft leader, if it is known."""
+        """The advertised address of the Raft leader, or None if it is unknown."""
 
     def propose(self, command: bytes) -> int | None:
-        """Append a command and send it to the followers. Returns its index, or None if this node is not the raft leader.
+        """Append a command and replicate it. Returns its index, or None if this node is not the Raft leader.
 
-        The command is committed when ``StateMachine.apply`` gets this index with the current term. After another term at this index, or
-        after ``role_changed``, the command is lost or its fate is unknown.
+        The command is committed when ``StateMachine.apply`` receives this index with the current term. If the index is
+        applied with another term, the command was lost. If ``role_changed`` is called first, its outcome is unknown.
         """
 
     def replays(self, index: int) -> bool:
-        """Whether the entry was committed before this node, since its start, had caught up with a leader."""
+        """Return whether the entry was committed before this node first caught up with a leader after starting."""
 
     def has_fresh_majority(self) -> bool:
-        """Return whether a majority has answered a message that is younger than the shortest election timeout, less drift."""
+        """Return whether a majority has acknowledged a recent message from this leader.
+
+        Recent means sent within the minimum election timeout, less an allowance for clock drift.
+        """
 
     def node_ended(self, boot_key: bytes) -> None:
-        """The node process with this key has ended. If it was the raft leader, the others elect a new one at once."""
+        """Report that the node with this boot key has died. If it was the leader, an election starts immediately."""
 
     def change_members(self, add: bool, node_id: str, request: bytes, settled: Callable[[ChangeOutcome], None]) -> None:
-        """Add or remove one member. ``settled`` is called once, possibly before this returns.
+        """Add or remove one member. ``settled`` is called once with the outcome, possibly before this returns.
 
-        ``request``: an id, which a repeated request has again.
+        ``request`` is an id that stays the same when the request is retried.
         """
 
     def transfer_leadership(self, to: str | None, settled: Callable[[ChangeOutcome], None]) -> None:
-        """Let another member lead; None: the one with the longest log. ``settled`` is called as above."""
+        """Transfer leadership to ``to``, or to the member with the longest log if ``to`` is None.
+
+        ``settled`` is called as in ``change_members``.
+        """
 
     def status(self) -> dict[str, Any]:
-        """Return term, role, leader, members with match index and lag, commit_index, applied_index, has_quorum and ``abreast``.
+        """Return the term, role, leader, members, ``commit_index``, ``applied_index``, ``has_quorum`` and ``abreast``.
 
-        ``abreast``: since its start, this node has once applied all committed entries, or without a majority all that it has.
+        Each member includes its match index and lag. ``abreast`` is true once this node has, at some point since it
+        started, applied all committed entries, or all the entries it has if there is no majority.
         """
 
     def close(self) -> None: ...

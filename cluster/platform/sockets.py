@@ -1,8 +1,9 @@
-"""Socket options, and listening sockets that survive a shortage of file descriptors and the removal of their file.
+"""Socket options, and a listener that survives running out of file descriptors or losing its socket file.
 
-The servers of event loops are not good enough here. After an unexpected error uvloop closes its listener for good, and while descriptors
-are short it resets callers. asyncio logs an error for each refused accept, many times a second. This listener leaves callers in the
-backlog. It also keeps the last descriptors free: a node stops if its journal cannot open the next file.
+The event loops' own servers are not robust enough. uvloop closes its listener permanently after an unexpected error,
+and resets incoming connections while descriptors are exhausted. asyncio logs an error for every failed accept, many
+times per second. This listener leaves connections in the backlog instead. It also keeps some descriptors in reserve,
+because a node stops if its journal cannot open the next file.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from tenure.core.runtime.forks import release_after_fork
 ACCEPT_RETRY_S: Final = 0.05
 ACCEPT_RETRY_MAX_S: Final = 1.0
 LOG_AGAIN_S: Final = 60.0
-# How often a Unix socket's file is looked for: tools that clean directories remove it under a running node.
+# How often to check that a Unix socket's file still exists, because temp directory cleaners may delete it.
 PATH_CHECK_S: Final = 0.5
 ACCEPTS_PER_TURN: Final = 64
 RESERVED_DESCRIPTORS: Final = 32
 KEEPALIVE_IDLE_S: Final = 15
 KEEPALIVE_INTERVAL_S: Final = 5
 KEEPALIVE_PROBES: Final = 3
-# The same limit for unacknowledged bytes, which suppress keepalive probes. Only Linux has it.
+# Apply the keepalive timeout to unacknowledged data too, which suppresses keepalive probes. Linux only.
 UNACKNOWLEDGED_MAX_MS: Final = 1000 * (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES)
 
 logger = logging.getLogger(__name__)
 
 
 def set_options(sock: Any) -> None:
-    """Send small frames at once, and probe for machines that are gone. Unix sockets need neither."""
+    """Enable TCP_NODELAY and TCP keepalive. Unix sockets are left unchanged."""
     if sock is None or sock.fileno() < 0 or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     # Linux names the idle time TCP_KEEPIDLE, macOS TCP_KEEPALIVE.
@@ -52,41 +53,44 @@ def set_options(sock: Any) -> None:
     options = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1), (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)]
     options += [(socket.IPPROTO_TCP, getattr(socket, name), value) for name, value in probes if hasattr(socket, name)]
     for level, option, value in options:
-        # Some systems refuse options of a socket whose other end has closed. The loop reports that end.
+        # Some systems reject options once the other end has closed. The event loop reports that close separately.
         with contextlib.suppress(OSError):
             sock.setsockopt(level, option, value)
 
 
 def allow_descriptors(wanted: int) -> None:
-    """Raise the limit of open files and sockets to ``wanted``, if the system permits. A higher limit stays."""
+    """Raise the soft limit on open files to ``wanted``, as far as the system allows. The limit is never lowered."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
     if hard != resource.RLIM_INFINITY:
         wanted = min(wanted, hard)
     if soft < wanted:
-        # Some systems refuse the hard limit that they report. The soft limit stays as it was then.
+        # Some systems reject the hard limit that they themselves report. The soft limit then stays unchanged.
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _keep_reserve(any_descriptor: int) -> None:
-    """Raise OSError when only the reserve is left. The next free number tells: the system always gives the lowest."""
+    """Raise OSError if only the reserved file descriptors are left.
+
+    The system always assigns the lowest free descriptor, so the number of a new one shows how many are in use.
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     next_free = os.dup(any_descriptor)
     os.close(next_free)
     if limit != resource.RLIM_INFINITY and next_free >= limit - min(RESERVED_DESCRIPTORS, limit // 4):
-        raise OSError(errno.EMFILE, "the last file descriptors are kept for the journal and the peers")
+        raise OSError(errno.EMFILE, "the remaining file descriptors are reserved for the journal and the peers")
 
 
 async def open_sockets(loop: asyncio.AbstractEventLoop, address: Address, backlog: int) -> list[socket.socket]:
-    """Bind and listen on each address that the host name resolves to. Raises OSError, and leaves nothing open then."""
+    """Listen on every address that the host resolves to. On failure, close all sockets and raise OSError."""
     if address.is_unix:
         return [_open_unix(address.path, backlog)]
     try:
         found = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except (socket.gaierror, UnicodeError) as error:
-        raise OSError(f"the name {address.host} cannot be resolved: {error}") from error
+        raise OSError(f"the host name {address.host} cannot be resolved: {error}") from error
     sockets: list[socket.socket] = []
     missing: OSError | None = None
     port = address.port
@@ -112,8 +116,8 @@ async def open_sockets(loop: asyncio.AbstractEventLoop, address: Address, backlo
     if not address.is_loopback and all(Address(host).is_loopback for host in hosts):
         # On many systems /etc/hosts maps the machine's own name to a loopback address.
         logger.warning(
-            "listener.loopback_only address=%s is=%s no other machine can connect: listen on an address of this one, or on 0.0.0.0, "
-            "and advertise %s",
+            "listener.loopback_only address=%s is=%s no other machine can connect: listen on an external address "
+            "or on 0.0.0.0, and advertise %s",
             address, ",".join(sorted(hosts)), address,
         )  # fmt: skip
     return sockets
@@ -125,7 +129,7 @@ def _open_socket(family: int, where: Any, backlog: int) -> socket.socket:
         if family != socket.AF_UNIX:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            # A name may resolve to both kinds of address. Each gets its own socket.
+            # A host name may resolve to both IPv4 and IPv6 addresses, and each one gets its own socket.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         sock.bind(where)
         sock.listen(backlog)
@@ -138,14 +142,15 @@ def _open_socket(family: int, where: Any, backlog: int) -> socket.socket:
 
 def _open_unix(path: str, backlog: int) -> socket.socket:
     with contextlib.suppress(FileNotFoundError):
-        # The caller has checked that nobody listens there. A file that is not a socket stays, and bind fails.
+        # The caller has checked that no process is listening here. A file that is not a socket is left alone, so bind
+        # fails.
         if stat.S_ISSOCK(os.stat(path).st_mode):
             os.unlink(path)
     return _open_socket(socket.AF_UNIX, path, backlog)
 
 
 class SocketListener:
-    """See ``ports.Listener``: accepts until it is closed, whatever goes wrong in between."""
+    """Implements ``ports.Listener``. It keeps accepting connections after errors, until it is closed."""
 
     def __init__(
         self,
@@ -166,7 +171,7 @@ class SocketListener:
         self._retry_s = ACCEPT_RETRY_S
         self._level = logging.WARNING
         self._arrivals: set[asyncio.Task[None]] = set()
-        # Absolute, because the program may change its directory.
+        # Use an absolute path, because the program may change its working directory.
         self._path = os.path.abspath(address.path)
         self._inode: tuple[int, int] | None = None
         self._path_check: asyncio.TimerHandle | None = None
@@ -182,7 +187,7 @@ class SocketListener:
             self._path_check = self._loop.call_later(PATH_CHECK_S, self._check_path, sock)
 
     def _check_path(self, sock: socket.socket) -> None:
-        """Listen on a new socket file if the old one was removed."""
+        """Recreate the Unix socket if its file has been deleted."""
         if _inode(self._path) is None:
             try:
                 (new,) = self._sockets = [_open_unix(self._path, self._backlog)]
@@ -190,7 +195,7 @@ class SocketListener:
                 # The whole directory may be gone.
                 logger.debug("listener.path_missing address=%s reason=%s", self.address, error)
             else:
-                logger.warning("listener.restored address=%s reason=its file had been removed", self.address)
+                logger.warning("listener.restored address=%s reason=the socket file had been removed", self.address)
                 self._accept(sock)
                 self._stop(sock)
                 self._listen(new)
@@ -205,9 +210,10 @@ class SocketListener:
             except (BlockingIOError, InterruptedError):
                 break
             except ConnectionAbortedError:
-                continue  # This caller has gone. There may be others.
+                continue  # This client has disconnected, but others may be waiting.
             except OSError as error:
-                # If that made room, a descriptor is free in the loop's next turn, and the reader calls again.
+                # If a connection was closed, its descriptor is free in the next loop iteration, which calls this method
+                # again.
                 if self._make_room is None or not self._make_room():
                     self._pause(listening, error)
                 return
@@ -232,12 +238,12 @@ class SocketListener:
             raise
 
     def _pause(self, listening: socket.socket, error: OSError) -> None:
-        """Leave callers in the backlog and try again soon. Descriptors or memory are short, usually only for a while."""
+        """Stop accepting briefly, leaving connections in the backlog, because descriptors or memory have run out."""
         if listening in self._retries:
             self._retry_s = min(2 * self._retry_s, ACCEPT_RETRY_MAX_S)
         else:
             self._retry_s = ACCEPT_RETRY_S
-            # Short shortages must not fill the log.
+            # Warn at most once per LOG_AGAIN_S, so that repeated brief shortages do not flood the log.
             news = self._loop.time() - self._logged_at >= LOG_AGAIN_S
             self._level = logging.WARNING if news else logging.DEBUG
             self._logged_at = self._loop.time() if news else self._logged_at
@@ -269,7 +275,7 @@ class SocketListener:
 
 
 def _inode(path: str) -> tuple[int, int] | None:
-    """Return the identity of the file at a path, to tell our socket from a successor's."""
+    """Return the device and inode of a path, to distinguish our socket file from one that replaced it."""
     try:
         found = os.stat(path)
     except FileNotFoundError:

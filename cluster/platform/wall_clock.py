@@ -1,4 +1,8 @@
-"""Wall-clock times at which a raft group can begin, since its first token is made from one (I2)."""
+"""Converts between wall-clock time and fencing tokens.
+
+A Raft group derives its first token from the wall clock, so that tokens keep increasing even if the group is recreated
+(invariant I2). This limits the times at which a group can be formed.
+"""
 
 from __future__ import annotations
 
@@ -6,23 +10,24 @@ from tenure.cluster.protocol.limits import TOKENS_PER_SECOND_BITS, WALL_MAX_MS
 
 
 def can_be(wall_ms: int) -> bool:
-    """Return whether tokens can begin at this time, in milliseconds since 1970."""
+    """Return whether a first token can be derived from this time, in milliseconds since the Unix epoch."""
     return 0 <= wall_ms <= WALL_MAX_MS
 
 
 def begun_ms(token: int) -> int:
-    """Return when the raft group that gave ``token`` was formed or restored, in milliseconds since 1970 by its own clock.
+    """Estimate when the group that issued ``token`` was formed or restored, in milliseconds since the Unix epoch.
 
-    The result is exact to a second, and later by one second for every two million tokens and versions that the group has given.
+    The result uses the group's own clock and has a resolution of one second. It is one second too late for every two
+    million tokens and versions that the group has issued.
     """
     return (token >> TOKENS_PER_SECOND_BITS) * 1000
 
 
 def objection(wall_s: float) -> str:
-    """Return why no group can be formed at this time, or an empty text."""
+    """Return the reason why no group can be formed at this wall-clock time, or an empty string if one can."""
     if can_be(int(wall_s * 1000)):
         return ""
     return (
-        f"the wall clock says {wall_s:.0f} s since 1970, and tokens begin at 0 to {WALL_MAX_MS // 1000} s: no raft group is formed. "
-        "Set the clock of this machine, then start it again"
+        f"cannot form a Raft group: the wall clock reads {wall_s:.0f} s since 1970, but fencing tokens require a time "
+        f"from 0 to {WALL_MAX_MS // 1000} s. Correct this machine's clock, then restart the node"
     )

@@ -1,4 +1,4 @@
-"""Strict msgpack, and the length prefix of frames. No other Python module imports ``msgpack``."""
+"""Strict msgpack encoding, and length-prefixed frames. No other Python module imports ``msgpack``."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _LENGTH = struct.Struct(">I")
 
 
 def pack(value: Any) -> bytes:
-    """Encode a value of None, bool, int, float, str, bytes, list, tuple and dict.
+    """Encode a value built from None, bool, int, float, str, bytes, list, tuple and dict.
 
     Raises:
-        TypeError: for any other type.
-        ValueError, OverflowError: for values that msgpack cannot encode (integers beyond 64 bits, cycles).
+        TypeError: the value contains another type.
+        ValueError, OverflowError: msgpack cannot encode the value, because of a cycle or an integer beyond 64 bits.
     """
     data: bytes | None = encode(value)
     return msgpack.packb(value, use_bin_type=True) if data is None else data
@@ -34,30 +34,32 @@ def unpack(data: bytes) -> Any:
     """Decode exactly one value. Arrays become lists.
 
     Raises:
-        ValueError: the bytes are not one whole value, use an extension type, a map key that is neither str nor bytes, or invalid UTF-8,
-            are nested too deeply, or are more than ``PEER_FRAME_MAX_BYTES``. No other exception is raised.
+        ValueError: the data is not exactly one value, is nested too deeply, exceeds ``PEER_FRAME_MAX_BYTES``, or
+            contains an extension type, invalid UTF-8, or a map key that is neither str nor bytes. No other exception is
+            raised.
     """
     if (value := decode(data)) is not None:
         return value
     if len(data) > PEER_FRAME_MAX_BYTES:
-        raise ValueError(f"{len(data)} bytes are more than the limit of {PEER_FRAME_MAX_BYTES}")
-    # msgpack allocates memory for all elements that an array announces, at every level, and some versions never free it.
+        raise ValueError(f"a message of {len(data)} bytes exceeds the limit of {PEER_FRAME_MAX_BYTES}")
+    # Validate first, because msgpack preallocates the declared length of every nested array, and some versions never
+    # free that memory.
     check_value(data)
     try:
-        # The length limit refuses timestamps, which the hook does not see.
+        # max_ext_len=0 rejects timestamps, which bypass the extension hook.
         return msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0, ext_hook=_refuse_extension)
     except (TypeError, msgpack.UnpackException) as error:
         # The pure Python version of msgpack raises other types for some malformed bytes.
-        raise ValueError(f"not msgpack: {type(error).__name__}") from error
+        raise ValueError(f"invalid msgpack data: {type(error).__name__}") from error
 
 
 def frame(payload: bytes) -> bytes:
-    """Put the length prefix (big-endian u32) before a payload of less than 4 GiB."""
+    """Prepend the length, as a big-endian u32, to a payload of less than 4 GiB."""
     return _LENGTH.pack(len(payload)) + payload
 
 
 def unpack_stream(data: bytes) -> Iterator[Any]:
-    """Decode a sequence of values from this node's own table. Not for untrusted bytes."""
+    """Decode a sequence of values produced by this node's own lease table. Do not use this on untrusted data."""
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=0)
     unpacker.feed(data)
     return iter(unpacker)

@@ -1,10 +1,10 @@
-"""The codes of operations, replies, events and pushes: see docs/protocol.md."""
+"""The numeric codes of operations, reply statuses, events and push messages. See docs/protocol.md."""
 
 from enum import IntEnum
 
 
 class Op(IntEnum):
-    """Operations of the log, and (from 64 on) requests that never enter it."""
+    """Operation codes. Codes below 64 are written to the Raft log; the others are handled by the node directly."""
 
     ACQUIRE = 1
     ACQUIRE_ALL = 2
@@ -53,7 +53,7 @@ class Op(IntEnum):
 
 
 class Status(IntEnum):
-    """First element of every reply: below 32 from the table, from 32 on from a node itself."""
+    """The first element of every reply. Codes below 32 come from the lease table, and the others from the server."""
 
     OK = 0
     HELD = 1
@@ -80,7 +80,7 @@ class Status(IntEnum):
 
 
 class LimitCode(IntEnum):
-    """The limit that a ``Status.LIMIT`` names, called as in ``limits``."""
+    """Identifies the limit in a ``Status.LIMIT`` reply. The names match the constants in ``limits``."""
 
     LEASES_MAX = 1
     SESSIONS_MAX = 2

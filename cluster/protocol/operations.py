@@ -1,7 +1,7 @@
-"""The operations: their arguments, in order, and the values that each argument may have.
+"""The arguments of each operation, in order, and the valid values of each argument.
 
-``setup.py`` compiles this table, the codes and the limits into the lease table, so each of these facts stands here only. Build the compiled
-modules again after a change.
+``setup.py`` compiles this table, the codes and the limits into the lease table, so they are defined only once. Rebuild
+the extensions after changing them.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from tenure.core.values import Outcome
 UINT_MAX: Final = (1 << 64) - 1
 ID_BYTES: Final = 16
 BOOT_KEY_PREFIX: Final = b"raftnode"
-"""The key of a node's process begins with this, and so differs from the id of a client."""
+"""The prefix of a node's boot key, which distinguishes it from a client id."""
 
 
 class Field(NamedTuple):
-    """The values that an argument may have.
+    """The valid values of an argument.
 
     Attributes:
-        kind: ``name`` obeys the rule for names; ``names`` is a list of them, each once.
-        low, high: the range of a number, or of the length of ``bytes`` and ``text``.
-        optional: nil, or for a name the empty one, stands for "not given".
-        up_to: a number that is no larger than this argument.
-        belongs_to: a number that is 0 exactly where this argument is empty.
+        kind: the argument's type. ``name`` is a valid lease name, and ``names`` is a list of distinct ones.
+        low, high: the range of a number, or the range of the length of ``bytes`` and ``text``.
+        optional: the argument may be omitted by sending nil, or an empty value for a name.
+        up_to: the name of another argument that this number must not exceed.
+        belongs_to: the name of another argument. This number must be 0 if and only if that argument is empty.
     """
 
     kind: Literal["uint", "bytes", "name", "names", "flag", "text", "operation"]
@@ -79,7 +79,7 @@ FIELDS: Final[dict[str, Field]] = {
     "cluster_id": _ID,
     "wall_ms": Field("uint", 0, WALL_MAX_MS),
     "longest_ms": Field("uint", 0, LEASE_MAX_MS),
-    # Of records.
+    # Arguments of record operations.
     "write_id": _ID,
     "key": _NAME,
     "value": Field("bytes", 0, RECORD_VALUE_MAX_BYTES),
@@ -87,7 +87,7 @@ FIELDS: Final[dict[str, Field]] = {
     "lease_token": Field("uint", belongs_to="lease_name"),
     "expected": Field("uint", optional=True),
     "known": Field("uint", optional=True),
-    # Of candidates.
+    # Arguments of candidate operations.
     "candidate": Field("bytes", 1, NODE_ID_MAX_BYTES),
     "ttl_ms": _LEASE_TIME,
     "info": Field("bytes", 0, CANDIDATE_INFO_MAX_BYTES),
@@ -95,7 +95,7 @@ FIELDS: Final[dict[str, Field]] = {
     "count": _UINT,
     "place": Field("uint", 0, CANDIDATES_PER_NAME_MAX - 1),
     "claim_ms": Field("uint", 0, LEASE_MAX_MS),
-    # Of requests that never enter the log.
+    # Arguments of requests that are never written to the log.
     "consistent": _FLAG,
     "prefix": _PREFIX,
     "after_name": _PREFIX,
@@ -166,15 +166,15 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.NODE_ENDED: "boot_key",
     }.items()
 }
-"""By code: the names of the arguments. An operation travels as an array of its code and these."""
+"""The argument names of each operation. An operation is sent as an array of its code and these arguments."""
 
 LOGGED: Final = frozenset(code for code in Op if code < Op.PING)
-"""Operations that the log carries and the lease table applies."""
+"""Operations that are written to the Raft log and applied to the lease table."""
 
 NOT_FOR_CLIENTS: Final = frozenset({Op.EPOCH, Op.RAISE_LEVEL, Op.TICK, Op.INIT, Op.RESTORE})
-"""Operations that only the raft leader itself proposes."""
+"""Operations that only the Raft leader may propose."""
 
 
 def arguments_of(operation: list[Any]) -> dict[str, Any]:
-    """Return the arguments of a well-formed operation by their names."""
+    """Return the arguments of a well-formed operation, keyed by name."""
     return dict(zip(ARGUMENTS[operation[0]], operation[1:], strict=True))

@@ -49,21 +49,21 @@ WHOLE = len(encode(backup()))
 @pytest.mark.parametrize(
     ("data", "complaint"),
     [
-        (b"", "it is empty"),
-        (b"TEN", "cut short"),
-        (b"something else entirely, and long enough", "does not begin like one"),
-        (changed(8), "has format 0, this release reads 1"),
-        (changed(60), "checksum is wrong"),
-        (changed(WHOLE - 1), "checksum is wrong"),
-        (encode(backup())[:-1], f"has {WHOLE - 1} bytes of {WHOLE}"),
-        (encode(backup()) + b"\0", f"has {WHOLE + 1} bytes of {WHOLE}"),
+        (b"", "the file is empty"),
+        (b"TEN", "truncated"),
+        (b"something else entirely, and long enough", "does not start with a backup header"),
+        (changed(8), "has backup format 0, but this release reads format 1"),
+        (changed(60), "checksum does not match"),
+        (changed(WHOLE - 1), "checksum does not match"),
+        (encode(backup())[:-1], f"has {WHOLE - 1} bytes, expected {WHOLE}"),
+        (encode(backup()) + b"\0", f"has {WHOLE + 1} bytes, expected {WHOLE}"),
         (encode(backup(b"no state")), "state cannot be loaded"),
-        (encode(replace(backup(), made_ms=float("inf"))), "its head cannot be read"),  # type: ignore[arg-type]
-        (encode(replace(backup(), backup_id=3 << 30)), "its head cannot be read"),  # type: ignore[arg-type]
-        (encode(replace(backup(), index=(1 << 53) + 1)), "its head cannot be read"),
-        (encode(replace(backup(), term=-1)), "its head cannot be read"),
-        (encode(replace(backup(), node_id="\x1b[2J")), "its head cannot be read"),
-        (encode(replace(backup(), members=("a:1\nb:1",))), "its head cannot be read"),
+        (encode(replace(backup(), made_ms=float("inf"))), "its header cannot be read"),  # type: ignore[arg-type]
+        (encode(replace(backup(), backup_id=3 << 30)), "its header cannot be read"),  # type: ignore[arg-type]
+        (encode(replace(backup(), index=(1 << 53) + 1)), "its header cannot be read"),
+        (encode(replace(backup(), term=-1)), "its header cannot be read"),
+        (encode(replace(backup(), node_id="\x1b[2J")), "its header cannot be read"),
+        (encode(replace(backup(), members=("a:1\nb:1",))), "its header cannot be read"),
         (None, "No such file"),
     ],
 )
@@ -128,10 +128,10 @@ WRONG = [
     (["snapshot", "inspect"], "FILE"),
     (["snapshot", "restore", "backup"], "--listen"),
     (["snapshot", "restore", "backup", "--listen", MEMBERS[0]], "has no peers"),
-    (["snapshot", "restore", "backup", *GROUP, "--single"], "exclude each other"),
+    (["snapshot", "restore", "backup", *GROUP, "--single"], "cannot be used together"),
     (["snapshot", "restore", "backup", *GROUP, "--longest-lease", "-1"], "between 0 and 604800"),
     (["snapshot", "restore", "backup", *GROUP, "--longest-lease", "604801"], "between 0 and 604800"),
-    (["recover", "--listen", MEMBERS[0], "--single", "--data-dir", "nowhere"], "there is no data directory '/"),
+    (["recover", "--listen", MEMBERS[0], "--single", "--data-dir", "nowhere"], "tenure: data directory '/"),
     (["recover", "--single"], "--listen"),
 ]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tenure._options import Option, Parser, addresses, count, read_secrets, seconds
 from tenure.cli import revoke
-from tenure.cli.options import Option, Parser, addresses, count, read_secrets, seconds
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
 from tenure.core.errors import UsageError
 from tests.cli.support_cli import environ
@@ -46,7 +46,7 @@ def test_a_file_of_variables_may_have_the_line_ends_of_windows() -> None:
 
 def test_an_empty_variable_is_as_good_as_none() -> None:
     assert parse((LEASE,), [], {"TENURE_LEASE_TIME": ""}).lease_time == 60.0
-    with pytest.raises(UsageError, match="--connect is missing"):
+    with pytest.raises(UsageError, match="--connect is required"):
         parse((CONNECT,), [], {"TENURE_CONNECT": ""})
 
 
@@ -71,7 +71,7 @@ def test_a_bad_value_names_where_it_came_from() -> None:
 
 
 def test_a_missing_value_names_option_and_variable() -> None:
-    with pytest.raises(UsageError, match=r"--connect is missing.*TENURE_CONNECT"):
+    with pytest.raises(UsageError, match=r"--connect is required.*TENURE_CONNECT"):
         parse((CONNECT,), [])
 
 
@@ -96,9 +96,9 @@ def test_addresses_are_checked_one_by_one_and_kept_once() -> None:
     assert addresses("a:1, [::1]:2,a:1,unix:/x") == ("a:1", "[::1]:2", "unix:/x")
     with pytest.raises(UsageError, match="has no port"):
         addresses("a:1,b")
-    with pytest.raises(UsageError, match="has a zone, and means another host on each machine"):
+    with pytest.raises(UsageError, match="has an IPv6 zone id, which is only meaningful on one machine"):
         addresses("[fe80::1%eth0]:1")
-    with pytest.raises(ValueError, match="names no address"):
+    with pytest.raises(ValueError, match="at least one address"):
         addresses(" , ")
 
 
@@ -107,7 +107,7 @@ def test_a_secret_file_is_read_and_never_shown(tmp_path: Path) -> None:
     path.write_text("0123456789abcdef\n")
     assert read_secrets(str(path)).of_role("peer") == b"0123456789abcdef"
     path.write_text("hush")
-    with pytest.raises(UsageError, match="holds 4 bytes") as caught:
+    with pytest.raises(UsageError, match="the secret is 4 bytes long") as caught:
         read_secrets(str(path))
     assert "hush" not in str(caught.value)
     with pytest.raises(UsageError, match="No such file"):
@@ -121,10 +121,10 @@ def test_a_secret_file_that_is_too_long_is_refused_and_never_cut(tmp_path: Path)
     path.write_bytes(fill + b"#" * (SECRETS_FILE_MAX_BYTES - len(fill) - len(last)) + last)
     assert read_secrets(str(path)).of_role("admin") == b"a" * 32
     path.write_bytes(path.read_bytes() + b"a")
-    with pytest.raises(UsageError, match=rf"secret' has more than {SECRETS_FILE_MAX_BYTES} bytes"):
+    with pytest.raises(UsageError, match=rf"secret' is larger than {SECRETS_FILE_MAX_BYTES} bytes"):
         read_secrets(str(path))
     path.write_bytes(path.read_bytes() + b"a" * SECRETS_FILE_MAX_BYTES)
-    with pytest.raises(UsageError, match="has more than"):
+    with pytest.raises(UsageError, match="is larger than"):
         read_secrets(str(path))
 
 

@@ -61,7 +61,7 @@ def test_recover_says_first_and_acts_only_when_told(
         "the members are those that the log names last"
     )
     assert "may be lost" in said
-    assert "nothing was changed; repeat it with --yes" in said
+    assert "nothing was changed; run the command again with --yes" in said
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     assert run([*call, "--yes", "--json"], prog="tenure") == 0
     told = json.loads(capsys.readouterr().out)
@@ -103,7 +103,7 @@ def test_recover_for_several_saves_the_state_for_the_others(
     survivor(env, tmp_path / "data")
     call = ["recover", *GROUP, "--data-dir", "data", "--yes", "--json"]
     assert run(call, prog="tenure") == 2
-    assert "--save is missing" in capsys.readouterr().err
+    assert "--save is required" in capsys.readouterr().err
     assert run([*call, "--save", "for-others"], prog="tenure") == 0
     first = json.loads(capsys.readouterr().out)
     other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second", "--json"]
@@ -214,12 +214,12 @@ def test_a_directory_that_cannot_be_replaced_is_refused_before_anything_is_made(
     assert run([*call, "--yes"], prog="tenure") == 2
     said = capsys.readouterr().err
     assert is_one_line(said)
-    assert f"{str(directory)!r} cannot be replaced by another: it is a mount point" in said
+    assert f"{str(directory)!r} cannot be replaced: it is a mount point" in said
     assert sorted(tmp_path.rglob("*")) == before
 
 
 def test_what_cannot_be_renamed_is_found_out_by_the_system() -> None:
-    with pytest.raises(UsageError, match="'/dev' cannot be replaced by another"):
+    with pytest.raises(UsageError, match="'/dev' cannot be replaced: "):
         refuse_unmovable("/dev")
 
 
@@ -316,7 +316,7 @@ def test_a_recovered_node_that_is_emptied_on_purpose_begins_anew_when_the_old_di
     shutil.rmtree(directory)
     with pytest.raises(CoordinationError) as refused:
         snapshot_of(env, directory)
-    assert f"if this node was emptied on purpose, move '{directory}.before-recover' away" in refused.value.hint
+    assert f"if you deleted the data on purpose, move '{directory}.before-recover' away" in refused.value.hint
     (tmp_path / "data.before-recover").rename(tmp_path / "old")
     assert snapshot_of(env, directory) == 0
 

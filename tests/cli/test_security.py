@@ -91,7 +91,7 @@ def test_who_may_not_is_told_in_one_line(place: Place) -> None:
     as_admin = place.directory / "pretender.secrets"
     as_admin.write_text(f"admin: {SECRETS['client']}\n")
     cases: list[tuple[tuple[str, ...], str | None, Tls | None, int, str]] = [
-        (("status",), place.user, theirs, 1, "refused this side's TLS or certificate"),
+        (("status",), place.user, theirs, 1, "rejected this side's certificate or TLS settings"),
         (("status",), place.user, expired, 1, "certificate expired"),
         (("status",), place.user, None, 1, "requires TLS"),
         (("status",), None, place.client, 1, "requires a secret"),

@@ -1,4 +1,4 @@
-"""Acquiring by election, in virtual time: whose turn it is, lost replies, and what a caller leaves behind."""
+"""Tests ``acquire_elected`` in virtual time: turn order, lost replies, and cleanup after cancellation."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.strategic import CandidateInfo, Candidates, ElectionResult, FifoStrategy, RankedStrategy
 from tests.client.fake_cluster import LOST_REPLY, Fate
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 
 pytestmark = pytest.mark.fast
 
 FIFO = FifoStrategy()
 
 
-async def stand(world: World, *node_ids: str, ttl: float = 600.0) -> None:
+async def register_candidates(world: World, *node_ids: str, ttl: float = 600.0) -> None:
     for node_id in node_ids:
         await world.aio.register_candidate("job", CandidateInfo(node_id), ttl)
         await world.advance(0.01)
 
 
 @pytest.mark.shows("I5")
-def test_a_claim_is_repeated_under_its_id_after_a_lost_reply() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+def test_claim_is_retried_with_same_id_after_lost_reply() -> None:
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         world.cluster.once(Op.ELECT, LOST_REPLY)
         asked = asyncio.ensure_future(world.aio.acquire_elected("job", FIFO))
         await world.advance(0.1)
@@ -38,13 +38,13 @@ def test_a_claim_is_repeated_under_its_id_after_a_lost_reply() -> None:
         assert world.cluster.table.lease_count == 1
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("F4")
 def test_a_candidate_that_is_not_elected_waits_for_its_turn() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "dead", "other", "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "dead", "other", "me")
         began = world.now
         assert await world.aio.acquire_elected("job", FIFO, wait_time=1.5, claim_timeout=1) is None
         assert 1.5 <= world.now - began < 1.7
@@ -54,28 +54,28 @@ def test_a_candidate_that_is_not_elected_waits_for_its_turn() -> None:
         await lease.release()
         assert await world.aio.acquire_elected("job", FIFO, claim_timeout=1) is None, "another election"
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("F4")
-def test_the_client_looks_again_if_the_candidates_changed() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+def test_client_polls_again_if_candidates_changed() -> None:
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         world.cluster.once(Op.ELECT, Fate(answer=[int(Status.VERSION_DIFFERS), 1]))
         lease = await world.aio.acquire_elected("job", FIFO)
-        assert lease is not None, "one attempt is one that was decided"
+        assert lease is not None, "a version conflict must not use up the only attempt"
         await lease.release()
         world.cluster.always(Op.ELECT, Fate(answer=[int(Status.VERSION_DIFFERS), 1]))
         before = len(world.cluster.seen)
         assert await world.aio.acquire_elected("job", FIFO, wait_time=1) is None
-        assert len(world.cluster.seen) - before < 150, "a roster that never stands still keeps nobody busy"
+        assert len(world.cluster.seen) - before < 150, "constant changes must not cause a busy loop"
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_candidate_waits_for_the_holder() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         first = await world.aio.acquire("job", lease_time=60)
         assert first is not None
         assert await world.aio.acquire_elected("job", FIFO, wait_time=0.5) is None
@@ -86,15 +86,15 @@ def test_a_candidate_waits_for_the_holder() -> None:
         await first.release()
         second = await asked
         assert second is not None
-        assert world.now - released < 0.05, "told of the release, not found out"
+        assert world.now - released < 0.05, "an event must wake the candidate before the next poll"
         await second.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_events_of_other_names_do_not_wake_a_waiting_candidate() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         other = world.another()
         held = await other.aio.acquire("job", lease_time=60)
         assert held is not None
@@ -110,12 +110,12 @@ def test_events_of_other_names_do_not_wake_a_waiting_candidate() -> None:
         await world.until(lambda: not world.cluster.watching, within_s=0.1)
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_waiting_candidate_hears_events_from_the_next_raft_leader() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+def test_waiting_candidate_gets_events_after_leader_change() -> None:
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         other = world.another()
         held = await other.aio.acquire("job", lease_time=60)
         assert held is not None
@@ -131,48 +131,48 @@ def test_a_waiting_candidate_hears_events_from_the_next_raft_leader() -> None:
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_waiting_for_grants_after_a_restore_is_not_reported_as_contention() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         world.cluster.apply([int(Op.RESTORE), 5_000])
         for wait_time in (0, 1):
-            with pytest.raises(Unavailable, match="holders from before the restore may still run"):
+            with pytest.raises(Unavailable, match="was restored and earlier holders may still be running"):
                 await world.aio.acquire_elected("job", FIFO, wait_time=wait_time)
         lease = await world.aio.acquire_elected("job", FIFO, wait_time=10)
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_unregistered_candidate_is_not_elected() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         assert await world.aio.acquire_elected("job", FIFO) is None
-        await stand(world, "other")
+        await register_candidates(world, "other")
         assert await world.aio.acquire_elected("job", FIFO, wait_time=0.3) is None
         assert not world.cluster.of(Op.ELECT)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C3")
 def test_an_outage_is_not_reported_as_contention() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         world.cluster.lead("")
         with pytest.raises(Unavailable):
             await world.aio.acquire_elected("job", FIFO, wait_time=60, timeout=1)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("elected", [False, True])
 def test_a_candidate_waits_through_an_outage(elected: bool) -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         other = await world.aio.acquire("job", lease_time=60)
         assert other is not None
         terms: dict[str, Any] = {"wait_time": 60, "timeout": 1}
@@ -188,12 +188,12 @@ def test_a_candidate_waits_through_an_outage(elected: bool) -> None:
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_looks_and_claims_share_the_timeout() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+def test_polls_and_claims_share_one_timeout() -> None:
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         for wait_time in (0.0, 2.0):
             world.cluster.once(Op.CANDIDATES, Fate(late_s=0.9))
             world.cluster.once(Op.ELECT, Fate(late_s=60.0))
@@ -203,14 +203,14 @@ def test_looks_and_claims_share_the_timeout() -> None:
             assert world.now - began < wait_time + 1.1
             await world.until(lambda: world.cluster.table.lease_count == 0, within_s=70)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("when", ["looking", "claiming", "resting"])
 @pytest.mark.shows("C4", "C10")
 def test_a_cancelled_election_leaves_nothing_behind(when: str) -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "first", "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "first", "me")
         late = {"looking": Op.CANDIDATES, "claiming": Op.ELECT}.get(when)
         if late is not None:
             world.cluster.once(late, Fate(late_s=0.5))
@@ -226,26 +226,26 @@ def test_a_cancelled_election_leaves_nothing_behind(when: str) -> None:
             await task
         await world.until(lambda: world.cluster.table.lease_count == 0 and not world.counts(), within_s=1)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_closing_the_coordinator_ends_the_pause_of_a_candidate() -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "first", "me")
+def test_close_interrupts_sleeping_candidate() -> None:
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "first", "me")
         task = asyncio.ensure_future(world.aio.acquire_elected("job", FIFO, wait_time=60, claim_timeout=50))
         await world.advance(1)
         await world.aio.close(limit=0)
         with pytest.raises(Unavailable, match="closed"):
             await task
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)
 
 
 @pytest.mark.parametrize("held", [False, True])
 @pytest.mark.shows("D3")
 def test_a_closed_candidacy_ends_the_wait(held: bool) -> None:
-    async def tell(world: World) -> None:
-        await stand(world, "first")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "first")
         candidacy = await world.aio.keep_candidate("job", CandidateInfo("me"))
         other = await world.aio.acquire("job", lease_time=600) if held else None
         task = asyncio.ensure_future(
@@ -260,7 +260,7 @@ def test_a_closed_candidacy_ends_the_wait(held: bool) -> None:
         if other is not None:
             await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("F5")
@@ -269,26 +269,26 @@ def test_an_error_of_the_strategy_reaches_the_caller() -> None:
         def elect(self, candidates: Candidates, /) -> ElectionResult:
             raise ZeroDivisionError
 
-    async def tell(world: World) -> None:
-        await stand(world, "me")
+    async def scenario(world: World) -> None:
+        await register_candidates(world, "me")
         with pytest.raises(ZeroDivisionError):
             await world.aio.acquire_elected("job", Broken(), wait_time=5)
         assert world.cluster.table.lease_count == 0
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
-    ("terms", "says"),
+    ("terms", "message"),
     [
         ({"claim_timeout": -1}, "claim_timeout=-1 s"),
         ({"lease_time": 0}, "lease_time=0 s"),
         ({"node_id": ""}, "node_id"),
     ],
 )
-def test_bad_arguments_of_an_election_are_refused(terms: dict[str, Any], says: str) -> None:
-    async def tell(world: World) -> None:
-        with pytest.raises(UsageError, match=says):
+def test_bad_arguments_of_an_election_are_refused(terms: dict[str, Any], message: str) -> None:
+    async def scenario(world: World) -> None:
+        with pytest.raises(UsageError, match=message):
             await world.aio.acquire_elected("job", FIFO, **terms)
 
-    story(tell)
+    simulate(scenario)

@@ -1,4 +1,4 @@
-"""Which node the client connects to next: spread over the nodes, at limited rates, and quick to follow a named leader."""
+"""Checks that the leader search spreads clients across nodes, backs off, and follows leader hints promptly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tenure.cluster.client.link.leader_search import (
     LeaderSearch,
 )
 from tenure.core.errors import AuthenticationError
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 
 pytestmark = pytest.mark.fast
 
@@ -30,7 +30,7 @@ def new_search(seed: int = 1) -> LeaderSearch:
 
 
 def attempts(search: LeaderSearch, since: float, until: float) -> list[tuple[float, str]]:
-    """All attempts of a search in which every node refuses at once."""
+    """Return the time and address of each attempt in a search where every node refuses the connection."""
     made = []
     now = since
     while now < until:
@@ -52,7 +52,7 @@ def test_another_attempt_starts_only_when_the_first_takes_long() -> None:
     assert search.next(HEDGE_S / 2, "", (first,)) == ""
     second = search.next(HEDGE_S, "", (first,))
     assert second not in ("", first)
-    # Silent nodes do not keep the search from the one that answers.
+    # Unresponsive nodes must not keep the search from reaching the remaining one.
     assert {first, second, search.next(2 * HEDGE_S, "", (first, second))} == set(NODES)
 
 
@@ -64,7 +64,7 @@ def test_the_client_also_connects_to_current_members() -> None:
     assert {address for _, address in attempts(search, 5.0, 20.0)} == set(NODES)
 
 
-def test_the_client_connects_to_the_named_leader_at_once() -> None:
+def test_client_follows_leader_hint_immediately() -> None:
     search = new_search()
     first = search.next(0.0, "", ())
     leader = next(node for node in NODES if node != first)
@@ -74,7 +74,7 @@ def test_the_client_connects_to_the_named_leader_at_once() -> None:
     assert search.next(0.002, first, ()) == "elsewhere:9"
 
 
-def test_the_client_waits_a_moment_for_its_scout_then_tries_other_nodes() -> None:
+def test_client_waits_for_follower_hint_then_tries_other_nodes() -> None:
     search = new_search()
     search.reached("a:1", "a:1", "", 5.0)
     assert search.next(5.0 + SCOUT_STALE_S / 2, "a:1", ()) == ""
@@ -100,15 +100,15 @@ def test_an_address_that_never_answered_is_not_tried_first_again() -> None:
     search.found("a:1", "10.0.0.1:7101")
     search.begin(100.0, "a:1")
     tried = [address for _, address in attempts(search, 100.0, 100.001 + 5 * 0.001)]
-    assert set(tried[:2]) == {"b:1", "c:1"}, "where the leader was lost comes after the others"
-    # The node is named again, and the endpoints still come first.
+    assert set(tried[:2]) == {"b:1", "c:1"}, "the lost leader must be tried after the other nodes"
+    # Even when a hint points to the unreachable address again, the endpoints are tried first.
     search.begin(200.0)
     search.named(inner[1], 200.0)
     assert search.next(200.0, "", ()) in NODES
 
 
 @pytest.mark.shows("G4", "H11")
-def test_attempts_grow_rarer_with_the_outage_and_are_spread() -> None:
+def test_backoff_grows_with_outage_and_has_jitter() -> None:
     made = [attempts(new_search(seed), 0.0, 600.0) for seed in range(50)]
     counts = [
         [sum(since <= at < until for at, _ in one) for one in made] for since, until in ((0, 1), (9, 10), (500, 600))
@@ -117,7 +117,7 @@ def test_attempts_grow_rarer_with_the_outage_and_are_spread() -> None:
     assert 5 < in_first_second < 15
     assert in_tenth < 1.0
     assert 100 / PAUSE_MAX_S < later < 3 * 100 / PAUSE_MAX_S
-    # Pauses have every length up to the limit.
+    # The backoff is spread evenly up to the limit.
     pauses = [after - before for one in made for (before, _), (after, _) in itertools.pairwise(one[100:])]
     assert max(pauses) <= PAUSE_MAX_S + 0.001
     assert min(pauses) < 0.1 * PAUSE_MAX_S
@@ -127,11 +127,11 @@ def test_attempts_grow_rarer_with_the_outage_and_are_spread() -> None:
 
 
 @pytest.mark.shows("H11")
-def test_a_new_caller_does_not_wait_for_the_end_of_a_long_pause() -> None:
+def test_new_call_shortens_backoff() -> None:
     search = new_search()
     last, _ = attempts(search, 0.0, 300.0)[-1]
     assert search.hurry(last)
-    assert not search.hurry(last + 0.1), "however many call"
+    assert not search.hurry(last + 0.1), "further calls must not speed up the search again"
     assert not attempts(search, last, last + HURRY_S - 0.01)
     assert {address for _, address in attempts(search, last, last + HURRY_S + 0.01)} == set(NODES)
 
@@ -139,15 +139,15 @@ def test_a_new_caller_does_not_wait_for_the_end_of_a_long_pause() -> None:
 def test_an_error_type_counts_only_if_all_nodes_agree() -> None:
     search = new_search()
     for node in NODES:
-        assert search.trouble("", False).kind is None
+        assert search.failure_info("", False).kind is None
         search.failed(node, "no", AuthenticationError, 0.0, scouting=False)
-    assert search.trouble("", False).kind is AuthenticationError
-    assert all(node in search.trouble("", False).text for node in NODES)
+    assert search.failure_info("", False).kind is AuthenticationError
+    assert all(node in search.failure_info("", False).text for node in NODES)
 
 
 @pytest.mark.shows("G4")
-def test_a_crowd_finds_the_new_leader_without_a_stampede() -> None:
-    async def tell(world: World) -> None:
+def test_many_clients_find_new_leader_without_stampede() -> None:
+    async def scenario(world: World) -> None:
         crowd = [world.another(f"c{n}") for n in range(100)]
         for one in crowd:
             assert await one.aio.acquire(
@@ -159,7 +159,7 @@ def test_a_crowd_finds_the_new_leader_without_a_stampede() -> None:
         world.env.call_later(1.0, world.cluster.lead, "n3:1")
         await world.until(lambda: sum(conn.address == "n3:1" for conn in world.cluster.conns) >= 100)
         assert world.now - started < 1.2
-        # 100 clients, one second: each connected a few times, at different moments.
+        # Within that second, each of the 100 clients connected only a few times, at different moments.
         times = sorted(at - started for _, at in world.cluster.dialled[mark:])
         assert len(times) < 100 * 12
         first = [at for at in times if at < 0.003]
@@ -167,4 +167,4 @@ def test_a_crowd_finds_the_new_leader_without_a_stampede() -> None:
         for one in crowd:
             await one.aio.close(limit=0)
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)

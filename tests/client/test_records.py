@@ -1,4 +1,4 @@
-"""Writes of records through lost replies, new raft leaders and silence: applied once, or reported as unknown."""
+"""Checks that a record write is applied once or reported as indeterminate, despite lost replies and failovers."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import pytest
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
-from tests.client.support import World, outcome_of, story
+from tests.client.support import World, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("fate", [SEVERED_AFTER, SEVERED_BEFORE, Fate(answer=[int(Status.UNSURE)])])
 @pytest.mark.shows("C6", "E6")
-def test_a_write_is_repeated_under_its_id_after_a_lost_reply(fate: Fate) -> None:
-    async def tell(world: World) -> None:
+def test_write_is_retried_with_same_id_after_lost_reply(fate: Fate) -> None:
+    async def scenario(world: World) -> None:
         records = world.aio.records
         known = (await records.put("other", b"")).version
         world.cluster.once(Op.RECORD_PUT, fate)
@@ -25,24 +25,24 @@ def test_a_write_is_repeated_under_its_id_after_a_lost_reply(fate: Fate) -> None
         assert await records.get("key") == written
         first, second = world.cluster.of(Op.RECORD_PUT)[1:]
         assert first.op[:-1] == second.op[:-1]
-        # The retry carries the newest number from before the first attempt.
+        # The retry includes the highest version that the client knew before the first attempt.
         assert (first.op[-1], second.op[-1]) == (None, known)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_write_after_a_temporary_refusal_is_not_marked_as_a_retry() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.RECORD_PUT, Fate(answer=[int(Status.OVERLOADED), "RECORD_WRITES_QUEUED_MAX_BYTES"]))
         await world.aio.records.put("key", b"value")
         assert [request.op[-1] for request in world.cluster.of(Op.RECORD_PUT)] == [None, None]
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C6")
 def test_a_retry_does_not_overwrite_a_newer_write() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         world.cluster.once(Op.RECORD_PUT, Fate(replied=False))
         writing = asyncio.ensure_future(world.aio.records.put("key", b"first"))
@@ -55,28 +55,30 @@ def test_a_retry_does_not_overwrite_a_newer_write() -> None:
         assert await world.aio.records.get("key") == second
         await other.aio.close()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C6")
 def test_a_retried_deletion_does_not_delete_a_newer_record() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         records = world.aio.records
         await records.put("key", b"value")
         world.cluster.once(Op.RECORD_DELETE, SEVERED_AFTER)
         assert await records.delete("key") is True
         assert await records.delete("key") is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("E6")
 def test_a_write_without_a_reply_is_indeterminate_or_unavailable() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         records = world.aio.records
         await records.put("key", b"")
         world.cluster.always(Op.RECORD_PUT, LOST_REPLY)
-        with pytest.raises(Indeterminate, match=r"put 'key': it may have happened.*read the record") as unknown:
+        with pytest.raises(
+            Indeterminate, match=r"put 'key': .*may or may not have been applied.*read the record"
+        ) as unknown:
             await records.put("key", b"maybe", timeout=0.5)
         assert unknown.value.applied == "unknown"
         world.cluster.rules.clear()
@@ -90,25 +92,25 @@ def test_a_write_without_a_reply_is_indeterminate_or_unavailable() -> None:
         assert found is not None
         assert found.value == b"maybe"
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I10")
 def test_a_retry_that_the_cluster_may_have_forgotten_is_indeterminate() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.RECORD_PUT, SEVERED_AFTER)
         world.cluster.rules.append(
             lambda request: Fate(answer=[int(Status.FORGOTTEN)]) if request.op[-1] == 0 else None
         )
-        with pytest.raises(Indeterminate, match="does not remember"):
+        with pytest.raises(Indeterminate, match="too many writes since then to remember it"):
             await world.aio.records.put("key", b"value")
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I10")
-def test_a_retry_carries_the_newest_number_that_the_client_knows() -> None:
-    async def tell(world: World) -> None:
+def test_retry_includes_highest_known_version() -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job")
         assert lease is not None
         world.cluster.once(Op.RECORD_PUT, SEVERED_AFTER)
@@ -122,59 +124,61 @@ def test_a_retry_carries_the_newest_number_that_the_client_knows() -> None:
         await reader.aio.close()
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I10")
 def test_fenced_and_conflicting_writes_have_their_own_errors() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         records = world.aio.records
         lease = await world.aio.acquire("job")
         assert lease is not None
         mine = await records.put("key", b"", lease=lease)
-        with pytest.raises(FencedError, match="bound to 'job', and the write was made under no lease") as fenced:
+        with pytest.raises(
+            FencedError, match="bound to the lease name 'job', but the write was made without a lease"
+        ) as fenced:
             await records.put("key", b"")
         assert (fenced.value.applied, fenced.value.retryable) == ("no", False)
         with pytest.raises(VersionConflictError, match=f"it has version {mine.version}"):
             await records.delete("key", lease=lease, expected_version=mine.version + 1)
         await lease.release()
-        with pytest.raises(FencedError, match=f"token {lease.token} is not a live one of 'job'"):
+        with pytest.raises(FencedError, match=f"token {lease.token} is no longer valid for 'job'"):
             await records.delete("key", lease=lease)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("limit", ["RECORDS_MAX", "RECORDS_MAX_BYTES"])
 def test_an_error_names_the_limit_that_is_reached(limit: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         code = {"RECORDS_MAX": 5, "RECORDS_MAX_BYTES": 6}[limit]
         world.cluster.once(Op.RECORD_PUT, Fate(answer=[int(Status.LIMIT), code]))
-        with pytest.raises(Unavailable, match=f"at its limit {limit}$|at its limit {limit}\\b"):
+        with pytest.raises(Unavailable, match=f"has reached its limit {limit}$|has reached its limit {limit}\\b"):
             await world.aio.records.put("key", b"")
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("answer", [[0], [0, "x"], [0, 1, -1], [9], [9, "job"], [10], [12]])
 def test_a_malformed_reply_to_a_write_is_a_protocol_error(answer: list[object]) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.RECORD_PUT, Fate(answer=answer))
         assert isinstance(await outcome_of(world.aio.records.put("key", b"")), ProtocolError)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("answer", [[0], [0, 1, 2], [0, 1, 2, 0, "text", b""], [0, 1, "x", 0, b"", b""]])
 def test_a_malformed_record_is_a_protocol_error(answer: list[object]) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.RECORD_GET, Fate(answer=answer))
         assert isinstance(await outcome_of(world.aio.records.get("key")), ProtocolError)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_read_is_repeated_and_changes_nothing() -> None:
-    async def tell(world: World) -> None:
+def test_read_is_retried_and_never_indeterminate() -> None:
+    async def scenario(world: World) -> None:
         records = world.aio.records
         await records.put("key", b"value")
         world.cluster.once(Op.RECORD_GET, SEVERED_BEFORE)
@@ -183,12 +187,12 @@ def test_a_read_is_repeated_and_changes_nothing() -> None:
         world.cluster.always(Op.RECORD_GET, LOST_REQUEST)
         assert isinstance(await outcome_of(records.get("key", timeout=0.3)), Unavailable)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
 def test_a_cancelled_write_leaves_nothing_behind() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.records.get("key")
         world.cluster.once(Op.RECORD_PUT, LOST_REQUEST)
         writing = asyncio.ensure_future(world.aio.records.put("key", b""))
@@ -197,4 +201,4 @@ def test_a_cancelled_write_leaves_nothing_behind() -> None:
         with pytest.raises(asyncio.CancelledError):
             await writing
 
-    story(tell)
+    simulate(scenario)

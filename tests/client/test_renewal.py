@@ -1,4 +1,4 @@
-"""Auto-extended leases: one session for each lease time, one renewal for all its leases, and holders that learn of its end at once."""
+"""Tests automatic renewal: one session per lease time, one request per renewal, and prompt loss notification."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tenure.core.errors import Unavailable
 from tenure.core.lease import AsyncLease
 from tenure.core.limits import CLOCK_DRIFT
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 
 pytestmark = pytest.mark.fast
 
@@ -25,7 +25,7 @@ async def held(world: World, name: str, lease_time: float = 3.0, **more: object)
 
 @pytest.mark.shows("A9")
 def test_one_renewal_serves_all_leases_of_a_session() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}") for n in range(200)]
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
         await world.advance(30)
@@ -35,33 +35,33 @@ def test_one_renewal_serves_all_leases_of_a_session() -> None:
         assert all(lease.confidence == "held" for lease in leases)
         assert all(await asyncio.gather(*(lease.release() for lease in leases)))
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_renewal_begins_at_a_third_of_the_lease() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 9)
         granted_at = world.now
         await world.until(lambda: world.cluster.of(Op.SESSION_RENEW))
         assert 3.0 <= world.now - granted_at <= 3.35
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_session_for_each_lease_time() -> None:
-    async def tell(world: World) -> None:
+def test_one_session_per_lease_time() -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}", 2.0 + n % 2) for n in range(6)]
         assert [request.op[1] for request in world.cluster.of(Op.SESSION_OPEN)] == [2000, 3000]
         for lease in leases:
             await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
 def test_the_last_release_leaves_no_timer_and_no_renewal() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}") for n in range(3)]
         await world.advance(5)
         for lease in leases:
@@ -70,39 +70,39 @@ def test_the_last_release_leaves_no_timer_and_no_renewal() -> None:
         before = len(world.cluster.seen)
         await world.advance(60)
         assert len(world.cluster.seen) <= before + 1
-        # After that time, a new lease gets a new session.
+        # The old session has expired by now, so a new lease opens a new one.
         lease = await held(world, "job/1")
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 2
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
 def test_an_idle_session_is_used_again_and_its_leases_are_safe() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         first = await held(world, "job/1")
         await first.release()
         await world.advance(2.5)
         lease = await held(world, "job/2")
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
         assert lease.remaining() > 2.9
-        # The lease is renewed in time, although its session is old.
+        # The lease is renewed in time, although its session was nearly expired.
         await world.advance(10)
         assert lease.confidence == "held"
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
-def test_a_session_with_a_grant_under_way_is_not_replaced() -> None:
-    async def tell(world: World) -> None:
+def test_session_with_grant_in_flight_is_not_replaced() -> None:
+    async def scenario(world: World) -> None:
         await (await held(world, "job/1")).release()
         await world.advance(2.9)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.2))
         slow = asyncio.ensure_future(held(world, "job/2"))
-        # The session has expired, as far as this client knows.
+        # By this client's clock, the session has now expired.
         await world.advance(0.1)
         leases = [await held(world, "job/3"), await slow]
         await world.advance(10)
@@ -110,11 +110,11 @@ def test_a_session_with_a_grant_under_way_is_not_replaced() -> None:
         for lease in leases:
             assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_expired_idle_sessions_are_forgotten() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         sessions = raft_of(world.coordinator).sessions
         kept = await held(world, "kept", 2)
         for n in range(20):
@@ -125,11 +125,11 @@ def test_expired_idle_sessions_are_forgotten() -> None:
         assert [session.lease_ms for session in sessions.all()] == [2000, 5000]
         assert await kept.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_expired_idle_session_is_replaced_silently() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         first = await held(world, "job/1")
         await first.release()
         world.cluster.once(Op.ACQUIRE, Fate(answer=[int(Status.SESSION_ENDED)]))
@@ -139,15 +139,16 @@ def test_an_expired_idle_session_is_replaced_silently() -> None:
         assert ids[1] == ids[2]
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("many", [False, True])
 @pytest.mark.shows("A11", "I8")
-def test_a_lease_of_an_earlier_session_is_given_back(many: bool) -> None:
-    async def tell(world: World) -> None:
+def test_lease_from_earlier_session_is_abandoned(many: bool) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("anything")
-        # The replies come so late that the lease seems over. The retry uses another session, and the cluster still has the lease.
+        # Delay the replies until the lease appears expired. The retry then uses a new session, while the cluster still
+        # has the lease in the old one.
         code = Op.ACQUIRE_ALL if many else Op.ACQUIRE
         world.cluster.once(code, Fate(late_s=13))
         for _ in range(1 + many):
@@ -171,12 +172,12 @@ def test_a_lease_of_an_earlier_session_is_given_back(many: bool) -> None:
         for lease in leases:
             assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A4")
 def test_renewals_survive_an_election() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         for leader in ("n2:1", "n3:1", "n1:1"):
             await world.advance(2)
@@ -189,46 +190,47 @@ def test_renewals_survive_an_election() -> None:
         assert not lease.lost.is_set()
         assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A2")
 def test_a_long_outage_ends_the_lease_at_its_local_deadline() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         await world.advance(1.5)
         renewed = world.cluster.of(Op.SESSION_RENEW)[-1]
         for address in world.cluster.addresses:
             world.cluster.kill(address)
         seen: set[str] = set()
-        told: list[float] = []
-        lease.lost.on_set(lambda: told.append(world.now))
+        notified: list[float] = []
+        lease.lost.on_set(lambda: notified.append(world.now))
         while not lease.lost.is_set():
             seen.add(lease.confidence)
             await world.advance(0.01)
         assert seen >= {"held", "uncertain"}
-        assert told == [pytest.approx(renewed.at - 0.001 + 3 * (1 - CLOCK_DRIFT) - 0.01, abs=0.003)]
+        assert notified == [pytest.approx(renewed.at - 0.001 + 3 * (1 - CLOCK_DRIFT) - 0.01, abs=0.003)]
         assert await lease.release() is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A2")
-def test_a_lost_lease_ends_although_its_session_goes_on() -> None:
-    async def tell(world: World) -> None:
+def test_lost_lease_is_freed_although_session_continues() -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("standby", lease_time=3600)
         assert blocker is not None
         leases = [await held(world, name, 10) for name in ("job", "released")]
         waiting = asyncio.ensure_future(held(world, "standby", 10, wait_time=3000))
         await world.advance(1)
-        world.nodes_leave()
+        world.stop_nodes()
         await world.advance(12)
-        # Without a raft leader, cluster time stands still. So the session lives on, and the waiting acquisition renews it.
-        world.nodes_return(stood_s=12)
+        # Cluster time stops while there is no Raft leader, so the session survives and the waiting acquisition renews
+        # it.
+        world.restart_nodes(frozen_s=12)
         assert [lease.lost.reason for lease in leases] == ["unreachable", "unreachable"]
         await world.advance(5)
-        # The holder knows of the loss, and its work may still be ending.
+        # The holder has been notified, but the lease is kept because its work may still be stopping.
         assert (await world.aio.state("job")).status == "held"
         await leases[1].release()
         await world.advance(0.1)
@@ -240,29 +242,29 @@ def test_a_lost_lease_ends_although_its_session_goes_on() -> None:
         assert await (await waiting).release() is True
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
-def test_a_renewal_is_repeated_soon_after_a_lost_reply() -> None:
-    async def tell(world: World) -> None:
+def test_renewal_is_retried_soon_after_lost_reply() -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         world.cluster.once(Op.SESSION_RENEW, SEVERED_AFTER)
         await world.until(lambda: len(world.cluster.of(Op.SESSION_RENEW)) >= 2)
         first, second = world.cluster.of(Op.SESSION_RENEW)[:2]
         assert second.at - first.at < 0.3
         await world.advance(0.01)
-        # The deadline comes from the renewal that got a reply.
+        # The deadline counts from the renewal that got a reply.
         cluster_end = world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
         assert lease.remaining() < cluster_end
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A5")
-def test_holders_learn_at_once_that_their_session_ended() -> None:
-    async def tell(world: World) -> None:
+def test_holders_are_notified_immediately_when_session_ends() -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}") for n in range(3)]
         world.cluster.once(Op.SESSION_RENEW, Fate(answer=[int(Status.SESSION_ENDED)]))
         await world.until(lambda: world.cluster.of(Op.SESSION_RENEW))
@@ -273,12 +275,12 @@ def test_holders_learn_at_once_that_their_session_ended() -> None:
             leases[0].check()
         assert await leases[0].release() is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A9")
 def test_overload_delays_acquisitions_but_not_renewals() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         world.cluster.always(Op.ACQUIRE, Fate(answer=[int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"]))
         crowd = [asyncio.ensure_future(world.aio.acquire(f"x/{n}", timeout=10)) for n in range(50)]
@@ -288,11 +290,11 @@ def test_overload_delays_acquisitions_but_not_renewals() -> None:
         assert lease.confidence == "held"
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_lease_set_hangs_on_one_session() -> None:
-    async def tell(world: World) -> None:
+def test_lease_set_uses_one_session() -> None:
+    async def scenario(world: World) -> None:
         leases = await world.aio.acquire_all(["a", "b"], lease_time=3, auto_extend=True)
         assert leases is not None
         await world.advance(10)
@@ -302,32 +304,32 @@ def test_a_lease_set_hangs_on_one_session() -> None:
         assert await leases.release() is True
         assert not world.counts()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_error_says_why_no_session_was_opened() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.SESSION_OPEN, Fate(answer=[int(Status.OVERLOADED), "SESSIONS_SERVED_MAX"]))
         with pytest.raises(Exception, match="SESSIONS_SERVED_MAX"):
             await world.aio.acquire("job", auto_extend=True, timeout=3)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_error_says_what_to_do_about_too_many_sessions() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.SESSION_OPEN, Fate(answer=[int(Status.OVERLOADED), "SESSIONS_PER_CONNECTION_MAX"]))
         with pytest.raises(Unavailable) as caught:
             await world.aio.acquire("job", auto_extend=True, timeout=3)
         assert "SESSIONS_PER_CONNECTION_MAX is reached" in caught.value.detail
-        assert "fewer lease times" in caught.value.hint
-        assert "majority" not in str(caught.value), "all nodes run, and answer"
+        assert "fewer distinct lease times" in caught.value.hint
+        assert "majority" not in str(caught.value), "all nodes are running, so this is not an outage"
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_every_caller_learns_that_the_session_cannot_be_opened() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.SESSION_OPEN, Fate(answer=[int(Status.LIMIT), 2]))
         with pytest.raises(Exception, match="SESSIONS_MAX"):
             await held(world, "job")
@@ -338,21 +340,21 @@ def test_every_caller_learns_that_the_session_cannot_be_opened() -> None:
             asyncio.ensure_future(world.aio.acquire(f"job/{n}", auto_extend=True, timeout=1 + n)) for n in range(2)
         ]
         for n, task in enumerate(tasks):
-            with pytest.raises(Exception, match=r"did not happen|no raft leader"):
+            with pytest.raises(Exception, match=r"was not applied|no Raft leader"):
                 await task
             assert world.now - started == pytest.approx(1 + n, abs=0.1)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_session_lives_while_an_acquisition_waits_for_it() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
         waiting = asyncio.ensure_future(world.aio.acquire("job", lease_time=1, wait_time=30, auto_extend=True))
         await world.advance(10)
-        # Without the session, the acquisition would lose its place in the queue.
+        # If the session expired, the acquisition would lose its place in the queue.
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
         assert len(world.cluster.of(Op.WAIT)) == 1
         await blocker.release()
@@ -370,14 +372,14 @@ def test_a_session_lives_while_an_acquisition_waits_for_it() -> None:
         await asyncio.gather(task, return_exceptions=True)
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A9")
 def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.client.link.dispatcher.IN_FLIGHT_MAX", 5)
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         world.cluster.always(Op.ACQUIRE, LOST_REPLY)
         crowd = [asyncio.ensure_future(world.aio.acquire(f"x/{n}", lease_time=1, timeout=8)) for n in range(50)]
@@ -389,11 +391,11 @@ def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch
         await asyncio.gather(*crowd, return_exceptions=True)
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_late_grant_is_renewed_in_time() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.75))
         lease = await held(world, "job", 1)
         assert lease.remaining() < 0.3
@@ -401,4 +403,4 @@ def test_a_late_grant_is_renewed_in_time() -> None:
         assert lease.confidence == "held"
         await lease.release()
 
-    story(tell)
+    simulate(scenario)

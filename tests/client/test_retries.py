@@ -1,4 +1,4 @@
-"""Requests are repeated until they are settled: lost frames and replies, new raft leaders, refusals, and timeouts."""
+"""Tests retries after lost requests, lost replies, leader changes, rejections and timeouts."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from tenure.cluster.client.backend import raft_of
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Indeterminate, ProtocolError, Unavailable
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
-from tests.client.support import World, outcome_of, story
+from tests.client.support import World, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("fate", [SEVERED_AFTER, SEVERED_BEFORE])
 @pytest.mark.shows("C5", "I5")
-def test_a_request_is_repeated_under_its_id_after_a_lost_reply(fate: Fate) -> None:
-    async def tell(world: World) -> None:
+def test_request_is_retried_with_same_id_after_lost_reply(fate: Fate) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, fate)
         lease = await world.aio.acquire("job", lease_time=10)
@@ -29,11 +29,11 @@ def test_a_request_is_repeated_under_its_id_after_a_lost_reply(fate: Fate) -> No
         assert world.cluster.table.rows(b"job", world.cluster.stamp())[0][2] == lease.token
         assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_every_frame_of_a_connection_has_its_own_number() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = [await world.aio.acquire(f"job/{n}", lease_time=3) for n in range(5)]
         await world.advance(2.5)
         assert all([await lease.release() for lease in leases if lease is not None])
@@ -41,7 +41,7 @@ def test_every_frame_of_a_connection_has_its_own_number() -> None:
         assert len(set(rids)) == len(rids) > 10
         assert all(rid > 0 for _, rid in rids)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_every_frame_of_a_connection_has_its_own_number() -> None:
         [int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"],
     ],
 )
-def test_a_reply_that_settles_nothing_leads_to_a_retry(answer: list[object]) -> None:
-    async def tell(world: World) -> None:
+def test_retryable_status_is_retried(answer: list[object]) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.ACQUIRE, Fate(answer=answer))
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
@@ -62,11 +62,11 @@ def test_a_reply_that_settles_nothing_leads_to_a_retry(answer: list[object]) -> 
         assert first.op == second.op
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_stale_epoch_costs_one_retry() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.lead("n1:1", push=False)
         started = world.now
@@ -76,33 +76,33 @@ def test_a_stale_epoch_costs_one_retry() -> None:
         assert [request.epoch for request in world.cluster.of(Op.ACQUIRE)] == [1, 2]
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C3")
 def test_a_missing_raft_leader_is_not_reported_as_contention() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.lead("")
         started = world.now
         with pytest.raises(Unavailable) as caught:
             await world.aio.acquire("job", timeout=2)
         assert caught.value.applied == "no"
         assert world.now - started == pytest.approx(2, abs=0.1)
-        # The request reached only nodes that do not lead, and was never applied.
+        # The request reached only followers, so it was never applied.
         assert world.cluster.table.lease_count == 0
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
 def test_an_indeterminate_acquisition_is_undone() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, LOST_REPLY)
         with pytest.raises(Indeterminate) as caught:
             await world.aio.acquire("job", timeout=1)
         assert caught.value.applied == "unknown"
-        # The connection ends without a reply. Then the client abandons what it may have been granted.
+        # The connection closes without a reply, and the client then abandons any lease that it may have been granted.
         world.cluster.silent.add("n1:1")
         await world.until(lambda: not world.cluster.conns or world.counts(), within_s=1)
         world.cluster.kill("n1:1")
@@ -112,11 +112,11 @@ def test_an_indeterminate_acquisition_is_undone() -> None:
         assert took < 3.0
         assert world.cluster.codes()[-1] == Op.ABANDON
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_request_is_repeated_after_a_lost_connection() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         rule = world.cluster.always(Op.ACQUIRE, LOST_REQUEST)
         world.env.call_later(0.5, world.cluster.rules.remove, rule)
@@ -125,42 +125,42 @@ def test_a_request_is_repeated_after_a_lost_connection() -> None:
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_an_error_names_lasting_overload() -> None:
-    async def tell(world: World) -> None:
+def test_persistent_overload_error_names_limit() -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.ACQUIRE, Fate(answer=[int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"]))
         with pytest.raises(Unavailable, match="REQUESTS_QUEUED_MAX"):
             await world.aio.acquire("job", timeout=2)
-        # Retries are spread out.
+        # The retries use backoff.
         assert 8 < len(world.cluster.of(Op.ACQUIRE)) < 80
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("answer", [[int(Status.INVALID), 3], [int(Status.BAD_REQUEST), "odd"], [99], [0, "x"], [0]])
 def test_a_malformed_reply_to_an_acquisition_is_an_error(answer: list[object]) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.once(Op.ACQUIRE, Fate(answer=answer))
         with pytest.raises(ProtocolError):
             await world.aio.acquire("job")
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("E15")
 def test_a_restored_cluster_is_unavailable_until_it_grants_leases() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.ACQUIRE, Fate(answer=[int(Status.NOT_YET), 2500]))
-        with pytest.raises(Unavailable, match=r"grants begin in 2\.5 s"):
+        with pytest.raises(Unavailable, match=r"try again in 2\.5 s"):
             await world.aio.acquire("job")
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_wait_continues_with_its_remaining_time_after_a_failover() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
@@ -180,11 +180,11 @@ def test_a_wait_continues_with_its_remaining_time_after_a_failover() -> None:
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_wait_without_a_grant_returns_none_in_time() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         await other.aio.acquire("job", lease_time=60)
         started = world.now
@@ -193,29 +193,29 @@ def test_a_wait_without_a_grant_returns_none_in_time() -> None:
         assert await world.aio.acquire("job") is None
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C6")
 def test_a_repeated_operation_is_applied_once() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, SEVERED_AFTER)
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         world.cluster.once(Op.RELEASE, SEVERED_AFTER)
         tokens = world.cluster.table.next_token
-        # The first RELEASE freed the lease and the second one found nothing. So the holder had it until now.
+        # The first RELEASE freed the lease, so the retry finds nothing. That must still count as a successful release.
         assert await lease.release() is True
         assert world.cluster.table.next_token == tokens
         assert await lease.release() is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
 def test_requests_that_time_out_during_an_outage_are_forgotten() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         for address in world.cluster.addresses:
             world.cluster.kill(address)
         patient = asyncio.ensure_future(world.aio.acquire("job", timeout=60))
@@ -230,11 +230,11 @@ def test_requests_that_time_out_during_an_outage_are_forgotten() -> None:
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_request_that_meets_the_end_of_its_connection_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(world: World) -> None:
+def test_request_sent_while_connection_closes_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
         other = await world.aio.acquire("other", lease_time=60)
         assert other is not None
         link = raft_of(world.coordinator).dispatcher.link
@@ -247,11 +247,11 @@ def test_a_request_that_meets_the_end_of_its_connection_is_repeated(monkeypatch:
         assert await lease.release() is True
         assert await other.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_one_who_waits_for_long_does_not_keep_others_from_their_own_thread() -> None:
-    async def tell(world: World) -> None:
+def test_long_wait_does_not_disable_direct_sends() -> None:
+    async def scenario(world: World) -> None:
         holder = await world.aio.acquire("job", lease_time=60)
         assert holder is not None
         waiting = asyncio.ensure_future(world.aio.acquire("job", wait_time=30, lease_time=10))
@@ -264,4 +264,4 @@ def test_one_who_waits_for_long_does_not_keep_others_from_their_own_thread() -> 
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)

@@ -91,7 +91,7 @@ def test_a_text_from_a_file_may_end_with_a_newline(ways: Coordinators, form: For
 def test_a_text_that_is_no_lease_is_refused_and_not_shown(ways: Coordinators, form: Form, name: str, text: Any) -> None:
     exported = form.on(form.acquire(ways.one, name), "export")
     for bad in (text, exported[:-9], exported.upper(), exported + "A"):
-        with pytest.raises(UsageError, match="no exported lease") as refused:
+        with pytest.raises(UsageError, match="not an exported lease") as refused:
             form.verb(ways.one, "resume", bad)
         assert exported[12:30] not in str(refused.value)
     lease = form.verb(ways.one, "resume", exported)

@@ -91,7 +91,7 @@ def test_a_frozen_node_is_named(group: NodeGroup) -> None:
         group.nodes[0].pause()
         assert lease.lost.wait(20)
         assert lease.lost.reason is LossReason.UNREACHABLE
-        assert f"{group.endpoints} did not answer" in lease.lost.detail
+        assert f"{group.endpoints} did not respond" in lease.lost.detail
         coordinator.close(limit=0)
 
 
@@ -140,7 +140,7 @@ def test_a_process_that_stood_still_says_so(group: NodeGroup) -> None:
         os.kill(holder.pid, signal.SIGCONT)
         said = holder.stdout.readline()
         assert said.startswith("<LossReason.PAUSED: 'paused'> last renewed "), said
-        assert "this process stood still for 2." in said
+        assert "this process was paused for 2." in said
 
 
 FORKED = """

@@ -1,4 +1,4 @@
-"""Which addresses a node may use: nobody is exposed by accident, nobody advertises what cannot be dialed."""
+"""Tests the validation of listen and advertise addresses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OPEN = Address.parse("0.0.0.0:7101")
 LAN = Address.parse("10.0.0.5:7101")
 
 
-def test_this_machine_alone_needs_no_secret() -> None:
+def test_local_addresses_need_no_secret() -> None:
     check_exposure([LOOPBACK], NONE, None, False)
     check_exposure([LOOPBACK, SOCKET], NONE, None, False)
     check_exposure([Address.parse("[::1]:7101")], NONE, None, False)
@@ -31,7 +31,7 @@ def test_this_machine_alone_needs_no_secret() -> None:
 @pytest.mark.parametrize(
     "listen", [[OPEN], [LAN], [SOCKET, LAN], [Address.parse("[::]:7101")], [Address.parse("db1:7101")]]
 )
-def test_a_network_needs_a_secret_or_tls_or_a_word(listen: list[Address]) -> None:
+def test_external_address_needs_secret_tls_or_insecure(listen: list[Address]) -> None:
     with pytest.raises(UsageError, match="no secret") as caught:
         check_exposure(listen, NONE, None, False)
     assert "--insecure" in caught.value.hint
@@ -41,20 +41,20 @@ def test_a_network_needs_a_secret_or_tls_or_a_word(listen: list[Address]) -> Non
 
 
 @pytest.mark.parametrize("listen", [OPEN, Address.parse("[::]:7101")])
-def test_every_address_cannot_be_advertised(listen: Address) -> None:
+def test_wildcard_address_cannot_be_advertised(listen: Address) -> None:
     config = NodeConfig(listen, single=True, insecure=True)
-    with pytest.raises(UsageError, match="nobody can dial") as caught:
+    with pytest.raises(UsageError, match="is a wildcard address") as caught:
         config.check()
     assert "--advertise" in caught.value.hint
     replace(config, advertise=LAN).check()
-    with pytest.raises(UsageError, match="nobody can dial"):
+    with pytest.raises(UsageError, match="is a wildcard address"):
         replace(config, listen=LAN, advertise=listen).check()
 
 
 @pytest.mark.parametrize(
     "text", ["unix:/tmp/a\0b", "a\0b:7101", "unix:/tmp/\ud800", "\ud800:7101", None, 7101, b"127.0.0.1:7101"]
 )
-def test_what_no_address_can_be_is_refused_where_it_is_written(text: Any) -> None:
+def test_invalid_address_error_names_argument(text: Any) -> None:
     with pytest.raises(UsageError, match="listen"):
         Address.parse(text, what="listen")
 
@@ -64,5 +64,5 @@ def test_what_no_address_can_be_is_refused_where_it_is_written(text: Any) -> Non
     ("text", "read"),
     [("Node1.Example:7101", "node1.example:7101"), ("[0:0::0:1]:7101", "[::1]:7101"), ("unix:/Run/a", "unix:/Run/a")],
 )
-def test_one_host_has_one_text_however_it_is_written(text: str, read: str) -> None:
+def test_addresses_are_normalized(text: str, read: str) -> None:
     assert str(Address.parse(text)) == read

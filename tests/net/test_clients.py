@@ -1,4 +1,4 @@
-"""Clients on real sockets: let in, refused, slow, gone; each with a clear end."""
+"""Tests client connections over real sockets: accepted, rejected, slow and disconnected clients."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
-def test_a_client_is_welcomed_and_its_bytes_go_through(plain: bool) -> None:
+def test_client_connects_and_exchanges_data(plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, cluster_id=b"C" * 16)
         connection, welcome = await open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S)
@@ -53,7 +53,7 @@ def test_a_client_is_welcomed_and_its_bytes_go_through(plain: bool) -> None:
         assert connection.heard_at > heard_at
         assert node.clients[0].heard_at > heard_at
         connection.close("done")
-        await until(lambda: ends and node.ends, "both told")
+        await until(lambda: ends and node.ends, "both ends are notified")
         assert (ends, node.ends) == (["done"], ["closed by the other side"])
         connection.write(b"nothing happens")
         await node.stop()
@@ -61,7 +61,7 @@ def test_a_client_is_welcomed_and_its_bytes_go_through(plain: bool) -> None:
     run(work, plain=plain)
 
 
-def test_a_push_right_behind_the_welcome_is_not_lost() -> None:
+def test_push_immediately_after_welcome_is_not_lost() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
 
@@ -72,7 +72,7 @@ def test_a_push_right_behind_the_welcome_is_not_lost() -> None:
             connection.write(b" words")
 
         node.net.on_client = push
-        # Through a task, so that turns of the loop lie between the handshake and the owner's callbacks.
+        # Use a task, so that the loop runs between the handshake and setting the callbacks.
         task = asyncio.ensure_future(open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S))
         await until(task.done, "open")
         connection, _ = task.result()
@@ -86,14 +86,14 @@ def test_a_push_right_behind_the_welcome_is_not_lost() -> None:
     run(work)
 
 
-def test_a_stopping_node_tells_its_clients() -> None:
+def test_stopping_node_disconnects_clients() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         _, _, ends = await opened(env, node.address)
         node.clients[0].write(b"x" * 100_000)
         await node.stop()
-        await until(lambda: ends, "told")
-        assert node.ends == ["this node stops"]
+        await until(lambda: ends, "notified")
+        assert node.ends == ["this node is stopping"]
 
     run(work)
 
@@ -108,7 +108,7 @@ def test_a_stopping_node_tells_its_clients() -> None:
         (client(), b"", UsageError, "empty"),
     ],
 )
-def test_a_refusal_is_the_right_error(
+def test_rejected_handshake_raises_matching_error(
     hello: Hello, secret: bytes | None, error: type[Exception], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
@@ -119,16 +119,16 @@ def test_a_refusal_is_the_right_error(
         if error is AuthenticationError:
             await until(
                 lambda: "tenure.cluster.net.node_network" in {record.name for record in caplog.records},
-                "said by the node",
+                "logged by the node",
             )
-            assert "tenure.cluster.net.connection" in {record.name for record in caplog.records}, "said by the client"
+            assert "tenure.cluster.net.connection" in {record.name for record in caplog.records}, "logged by the client"
         await node.stop()
 
     with caplog.at_level(logging.WARNING):
         run(work)
 
 
-def test_a_client_with_a_secret_does_not_talk_to_a_node_without() -> None:
+def test_client_with_secret_rejects_node_without_secret() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, secret=None)
         with pytest.raises(AuthenticationError, match="has none"):
@@ -139,7 +139,7 @@ def test_a_client_with_a_secret_does_not_talk_to_a_node_without() -> None:
     run(work)
 
 
-def test_nobody_there_no_such_name_and_no_answer() -> None:
+def test_refused_unresolvable_and_unresponsive_addresses() -> None:
     async def work(env: RealEnv) -> None:
         (free,) = addresses(1)
         with pytest.raises(OSError, match=r"[Rr]efused|Connect call failed"):
@@ -147,7 +147,7 @@ def test_nobody_there_no_such_name_and_no_answer() -> None:
         for name in ("no-such-host.invalid:1", "a..b:1"):
             with pytest.raises(OSError, match=r".+"):
                 await open_client(env, Address.parse(name), client(), SECRET, TIMEOUT_S)
-        # The kernel takes the call, and nobody ever answers it.
+        # The kernel accepts this connection, but no process ever responds.
         with socket.create_server(("127.0.0.1", 0)) as silent:
             at = Address("127.0.0.1", silent.getsockname()[1])
             with pytest.raises(TimeoutError, match=r"within 0\.2 s"):
@@ -160,7 +160,7 @@ def test_nobody_there_no_such_name_and_no_answer() -> None:
     ("answer", "error"),
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", ProtocolError), (b"\0\0\0\1\x05", ProtocolError), (b"", OSError)],
 )
-def test_what_is_no_node_is_told_apart(answer: bytes, error: type[Exception]) -> None:
+def test_non_tenure_server_is_detected(answer: bytes, error: type[Exception]) -> None:
     async def work(env: RealEnv) -> None:
         async def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(10)
@@ -194,7 +194,7 @@ def test_a_cancelled_caller_leaves_nothing_open() -> None:
     run(work)
 
 
-def test_too_many_clients_are_told_so_and_peers_still_come_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_limit_rejects_clients_but_not_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.net.node_network.CONNECTIONS_MAX", 2)
 
     async def work(env: RealEnv) -> None:
@@ -202,10 +202,10 @@ def test_too_many_clients_are_told_so_and_peers_still_come_in(monkeypatch: pytes
         one, two = Node(env, names[0], names), Node(env, names[1], names)
         await one.net.start()
         kept = [await opened(env, one.address) for _ in range(2)]
-        with pytest.raises(ConnectionRefusedError, match="2 connections, its limit"):
+        with pytest.raises(ConnectionRefusedError, match="its limit of 2 connections"):
             await open_client(env, Address.parse(one.address), client(), SECRET, TIMEOUT_S)
         await two.net.start()
-        await until(lambda: one.is_up(two.address), "a peer is no client")
+        await until(lambda: one.is_up(two.address), "the peer is accepted despite the client limit")
         kept[0][0].close()
         await until(lambda: len(one.ends) == 1, "one has left")
         connection, _, _ = await opened(env, one.address)
@@ -233,7 +233,7 @@ def test_a_client_that_does_not_read_is_closed_at_the_limit(
         for _ in range(500):
             connection.write(bytes(100_000))
         await until(lambda: node.ends, "closed")
-        assert "does not read" in node.ends[0]
+        assert "is not reading" in node.ends[0]
         other[0].write(b"still served")
         await until(lambda: other[1] == [b"still served"], "others go on")
         other[0].close()
@@ -248,17 +248,17 @@ def test_a_client_that_does_not_read_is_closed_at_the_limit(
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 def test_many_replies_to_a_client_that_has_gone_log_nothing(plain: bool, caplog: pytest.LogCaptureFixture) -> None:
-    """A raft leader that wakes from a stop answers every request that waited, although its clients have left."""
+    """A Raft leader that resumes after a pause replies to all pending requests, even if their clients are gone."""
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
         await raw.shake(client())
         await until(lambda: node.clients, "let in")
-        # Linger for 0 s: closing resets the connection.
+        # With a linger time of 0, closing the socket resets the connection.
         raw.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         raw.close()
-        # Without a turn of the loop in between: the node has not read that the client is gone.
+        # Write without yielding to the loop, so that the node has not yet noticed the disconnect.
         for _ in range(50):
             node.clients[0].write(b"reply")
         await until(lambda: node.ends, "noticed")
@@ -269,7 +269,7 @@ def test_many_replies_to_a_client_that_has_gone_log_nothing(plain: bool, caplog:
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
-def test_no_write_overtakes_what_the_socket_has_not_taken_yet(plain: bool) -> None:
+def test_writes_do_not_overtake_buffered_data(plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         connection, data, _ = await opened(env, node.address)
@@ -281,7 +281,7 @@ def test_no_write_overtakes_what_the_socket_has_not_taken_yet(plain: bool) -> No
 
         def read(piece: bytes) -> None:
             data.append(piece)
-            # The socket has room again, and its transport does not know yet.
+            # The socket has room again, but its transport has not noticed yet.
             if theirs.unsent():
                 write(10)
 
@@ -298,7 +298,7 @@ def test_no_write_overtakes_what_the_socket_has_not_taken_yet(plain: bool) -> No
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 def test_a_reply_to_a_client_that_has_reset_raises_no_sigpipe(plain: bool) -> None:
-    """A program that embeds a node may not ignore the signal."""
+    """A program that embeds a node does not necessarily ignore SIGPIPE."""
     signals: list[int] = []
 
     async def work(env: RealEnv) -> None:
@@ -321,8 +321,8 @@ def test_a_reply_to_a_client_that_has_reset_raises_no_sigpipe(plain: bool) -> No
     assert not signals
 
 
-def test_nothing_is_sent_behind_a_frame_whose_rest_was_dropped() -> None:
-    """The socket takes a part. asyncio fails with the rest, drops it, and closes only in its next turn."""
+def test_nothing_is_sent_after_partially_dropped_frame() -> None:
+    """The socket accepts part of a frame. asyncio then fails to send the rest, drops it, and closes only later."""
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)

@@ -1,4 +1,4 @@
-"""A node's end does not wait for sockets that nobody hears of any more."""
+"""Checks that a stopping node does not wait forever for sockets that never report their close."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
 
 
 class Closed(asyncio.Transport):
-    """A transport that was closed before its protocol was told of it: it says nothing of its end."""
+    """A transport that was closed before ``connection_made``, and so never calls ``connection_lost``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,8 +29,8 @@ class Closed(asyncio.Transport):
         self.aborted = True
 
 
-def test_a_call_that_was_called_off_while_it_was_being_connected_is_not_waited_for() -> None:
-    """uvloop tells a protocol that its connection is made, and never that it is lost, if the call was cancelled in between."""
+def test_cancelled_dial_is_not_tracked_as_open() -> None:
+    """If a dial is cancelled while it connects, uvloop calls ``connection_made`` but never ``connection_lost``."""
 
     async def work(env: RealEnv) -> None:
         open_sockets = OpenSockets()
@@ -47,23 +47,21 @@ def test_a_call_that_was_called_off_while_it_was_being_connected_is_not_waited_f
     run(work)
 
 
-def test_an_end_waits_for_sockets_and_not_for_ever(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(stream, "EMPTIED_WITHIN_S", 0.05)
+def test_waiting_for_sockets_times_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(stream, "CLOSE_TIMEOUT_S", 0.05)
 
     async def work(env: RealEnv) -> None:
         open_sockets = OpenSockets()
         sockets = [Closed(), Closed()]
         for each in sockets:
             open_sockets.add(each)
-        waiting = asyncio.ensure_future(open_sockets.emptied())
+        waiting = asyncio.ensure_future(open_sockets.wait_closed())
         open_sockets.discard(sockets[0])
         await waiting
         assert "net.sockets_left count=1" in caplog.text
         open_sockets.discard(sockets[1])
         caplog.clear()
-        await open_sockets.emptied()
+        await open_sockets.wait_closed()
         assert not caplog.text
 
     run(work)

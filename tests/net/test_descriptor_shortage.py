@@ -1,4 +1,4 @@
-"""File descriptors run out: the door opens again afterwards, and strangers do not keep out who is known (E14)."""
+"""Checks that a node survives running out of file descriptors, and still serves authenticated clients (E14)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.net.support import SECRET, Node, addresses, client, until
 
 logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message)s")
-# Nobody is thrown out for want of descriptors here.
+# Do not evict unauthenticated connections in this test.
 pending_handshakes.GRACE_S = 1000.0
 
 async def main(env):
@@ -28,7 +28,7 @@ async def main(env):
     node = Node(env, name)
     await node.net.start()
     at = Address.parse(name)
-    # Callers first: their descriptors come from the same pool, and they must not be short of them.
+    # Create the client sockets first, because they share the descriptor limit with the node.
     callers = [socket.socket() for _ in range(30)]
     used = len(os.listdir("/dev/fd"))
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -47,7 +47,7 @@ async def main(env):
         caller.connect_ex((at.host, at.port))
     await until(lambda: len(node.net._pending_handshakes) == 3, "three are let in")
     print("WAITING", len(node.net._pending_handshakes), flush=True)
-    # What the node itself needs (the next journal file, a call to a peer) is left.
+    # The node must still have descriptors for its own needs, such as the next journal file.
     files = [os.open("/dev/null", os.O_RDONLY) for _ in range(RESERVED_DESCRIPTORS // 2)]
     for descriptor in files:
         os.close(descriptor)
@@ -71,7 +71,7 @@ loop.close()
 
 
 def _run_short(program: str, loop: str) -> str:
-    """What the program prints, in a process of its own: a shortage of descriptors is one of the whole process."""
+    """Run the program in a subprocess, because the descriptor limit is process-wide, and return its output."""
     root = Path(__file__).resolve().parents[2]
     done = subprocess.run(
         [sys.executable, "-c", program, loop],
@@ -88,14 +88,14 @@ def _run_short(program: str, loop: str) -> str:
 
 @pytest.mark.parametrize("loop", ["fast", "plain"])
 @pytest.mark.shows("E14")
-def test_after_a_shortage_of_descriptors_the_door_is_open_again(loop: str) -> None:
+def test_listener_resumes_after_descriptor_shortage(loop: str) -> None:
     lines = [line.split()[0] for line in _run_short(_SHORTAGE, loop).splitlines()]
     assert lines.index("listener.paused") < lines.index("listener.back") < lines.index("SERVED")
-    assert lines.count("listener.paused") == 1, "said once, not at every try"
+    assert lines.count("listener.paused") == 1, "must be logged once, not on every retry"
     assert lines.count("listener.back") == 1
 
 
-_FULL_OF_STRANGERS = """
+_IDLE_CONNECTION_FLOOD = """
 import asyncio, logging, os, resource, socket, sys
 
 from tenure.core.runtime.address import Address
@@ -128,7 +128,7 @@ async def main(env):
         data = []
         connection.on_data = data.append
         connection.write(b"me")
-        await until(lambda: data == [b"me"], "served although strangers fill the place")
+        await until(lambda: data == [b"me"], "served despite the idle connections")
         connection.close()
         await until(lambda: len(node.ends) == number + 1, "gone")
     print("SERVED", flush=True)
@@ -144,9 +144,9 @@ loop.close()
 
 @pytest.mark.parametrize("loop", ["fast", "plain"])
 @pytest.mark.shows("E14")
-def test_strangers_that_use_up_the_descriptors_are_closed_oldest_first(loop: str) -> None:
-    """Five seconds, the time that strangers have, are too long for a client that a node knows."""
-    lines = _run_short(_FULL_OF_STRANGERS, loop).splitlines()
+def test_unauthenticated_connections_are_evicted_when_descriptors_run_out(loop: str) -> None:
+    """A legitimate client must not have to wait five seconds for the idle handshakes to time out."""
+    lines = _run_short(_IDLE_CONNECTION_FLOOD, loop).splitlines()
     assert "SERVED" in lines
-    assert sum("file descriptors are short" in line for line in lines) >= 10
+    assert sum("low on file descriptors" in line for line in lines) >= 10
     assert sum(line.startswith("listener.paused") for line in lines) < 100

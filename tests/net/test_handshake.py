@@ -1,4 +1,4 @@
-"""The handshake without I/O: who is let in, who is refused and told why, and that nothing old or reflected is of use."""
+"""Tests the handshake without I/O: authentication, rejections, and replay and reflection attacks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SECRET = b"a long random secret"
 NODE = Hello("peer", "10.0.0.2:7101", b"N" * 16, b"C" * 16, {"peers": ["10.0.0.1:7101"], "blank": False})
 CLIENT = Hello("client", "web-1:4711", b"K" * 16)
 PEER = Hello("peer", "10.0.0.1:7101", b"P" * 16, b"C" * 16, {"blank": True})
-STRANGER = Hello("client", "web-2:1", b"K" * 16, b"D" * 16)
+OTHER_CLUSTER_CLIENT = Hello("client", "web-2:1", b"K" * 16, b"D" * 16)
 RAISED = Hello("peer", "10.0.0.4:7101", b"R" * 16, b"C" * 16, {"group_level": 9}, level=9)
 TWIN = Hello("peer", NODE.node_id, b"Z" * 16)
 HIGHER_PEER = Hello("peer", "10.0.0.3:7101", b"Q" * 16, b"C" * 16)
@@ -55,7 +55,7 @@ def acceptor(
 
 
 def shake(one: DialerHandshake, two: AcceptorHandshake) -> list[bytes]:
-    """Carry messages to and fro until both sides are done; the payloads, in order. What a side raises comes out."""
+    """Exchange messages until the dialer is done, and return them in order. Exceptions propagate."""
     carried = [one.start()]
     while not one.done:
         answer = two.receive(carried[-1])
@@ -68,20 +68,20 @@ def shake(one: DialerHandshake, two: AcceptorHandshake) -> list[bytes]:
 
 
 def refusals(one: DialerHandshake, two: AcceptorHandshake) -> tuple[Refused, Refused]:
-    """What the dialer and the acceptor end with, the refusal of one having been carried to the other."""
+    """Run a failing handshake, and return the dialer's and the acceptor's ``Refused`` errors."""
     sides, payload, turn = (two, one), one.start(), 0
     while True:
         try:
             payload = sides[turn].receive(payload) or b""
         except Refused as refused:
             with pytest.raises(Refused) as heard:
-                sides[1 - turn].receive(refused.farewell or b"")
-            assert heard.value.farewell is None, "a refusal is not answered"
+                sides[1 - turn].receive(refused.error_message or b"")
+            assert heard.value.error_message is None, "a refusal is not answered"
             return (heard.value, refused) if turn == 0 else (refused, heard.value)
         turn = 1 - turn
 
 
-# Letting in.
+# Successful handshakes.
 
 
 @pytest.mark.parametrize("secret", [SECRET, None])
@@ -96,7 +96,7 @@ def test_both_sides_learn_who_the_other_is(hello: Hello, secret: bytes | None) -
     assert one.welcome == Welcome(NODE.node_id, NODE.cluster_id, 7, "10.0.0.9:1")
 
 
-def test_a_lower_peer_must_commit_before_it_counts() -> None:
+def test_lower_id_peer_must_confirm_connection() -> None:
     one, two = dialer(PEER), acceptor()
     shake(one, two)
     assert one.done
@@ -105,15 +105,15 @@ def test_a_lower_peer_must_commit_before_it_counts() -> None:
     assert two.done
 
 
-def test_a_commit_that_is_not_one_is_refused() -> None:
+def test_invalid_confirmation_is_rejected() -> None:
     one, two = dialer(PEER), acceptor()
     shake(one, two)
-    with pytest.raises(Refused, match="commit"):
+    with pytest.raises(Refused, match="expected an empty frame"):
         two.receive(pack([1]))
 
 
 @pytest.mark.parametrize("known", [(b"", b"C" * 16), (b"C" * 16, b""), (b"", b"")])
-def test_a_cluster_id_that_one_side_does_not_know_yet_is_no_obstacle(known: tuple[bytes, bytes]) -> None:
+def test_unknown_cluster_id_is_accepted(known: tuple[bytes, bytes]) -> None:
     one = dialer(Hello("client", "c", b"K" * 16, known[0]))
     two = acceptor(Hello("peer", NODE.node_id, b"N" * 16, known[1]))
     shake(one, two)
@@ -121,7 +121,7 @@ def test_a_cluster_id_that_one_side_does_not_know_yet_is_no_obstacle(known: tupl
     assert two.done
 
 
-# Refusing, with the same reason on both sides.
+# Rejected handshakes, which report the same reason on both sides.
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_a_cluster_id_that_one_side_does_not_know_yet_is_no_obstacle(known: tupl
         ({"secret": None}, {}, "dialer-lacks-secret", "web-1:4711 has none", AuthenticationError),
         ({}, {"secret": None}, "acceptor-lacks-secret", "node 10.0.0.2:7101 has none", AuthenticationError),
         ({"secret": b"other"}, {}, "secret", "different secrets", AuthenticationError),
-        ({"hello": STRANGER}, {}, "cluster", "different clusters", AuthenticationError),
-        ({"expect": "10.0.0.9:1"}, {}, "identity", "says that it is 10.0.0.2:7101", AuthenticationError),
+        ({"hello": OTHER_CLUSTER_CLIENT}, {}, "cluster", "different clusters", AuthenticationError),
+        ({"expect": "10.0.0.9:1"}, {}, "identity", "identifies itself as 10.0.0.2:7101", AuthenticationError),
         ({"hello": TWIN}, {}, "duplicate", "this node's own", AuthenticationError),
         ({"hello": PEER}, {"refuse": Refused("member", "not a peer")}, "member", "not a peer", AuthenticationError),
-        ({"hello": RAISED}, {}, "level", "writes 9: update 10.0.0.2:7101", ProtocolError),
-        ({"hello": PEER}, {"own": RAISED}, "level", "writes 9: update 10.0.0.1:7101", ProtocolError),
+        ({"hello": RAISED}, {}, "level", "uses level 9: upgrade 10.0.0.2:7101", ProtocolError),
+        ({"hello": PEER}, {"own": RAISED}, "level", "uses level 9: upgrade 10.0.0.1:7101", ProtocolError),
         ({}, {"refuse": Refused("busy", "10 connections")}, "busy", "10 connections", ProtocolError),
     ],
 )
@@ -158,23 +158,23 @@ def test_a_refusal_is_the_same_on_both_sides(
 
 
 def test_a_dialer_sends_no_proof_to_another_cluster() -> None:
-    one, two = dialer(STRANGER), acceptor()
+    one, two = dialer(OTHER_CLUSTER_CLIENT), acceptor()
     challenge = two.receive(one.start())
     with pytest.raises(Refused, match="different clusters"):
         one.receive(challenge or b"")
 
 
-def test_an_acceptor_refuses_another_cluster_even_if_the_dialer_does_not_mind() -> None:
+def test_acceptor_checks_cluster_id_independently() -> None:
     two = acceptor()
-    hello = hello_fields(STRANGER, nonce(1))
+    hello = hello_fields(OTHER_CLUSTER_CLIENT, nonce(1))
     challenge = unpack(two.receive(pack(hello)) or b"")
     mac = prove(SECRET, b"tenure handshake 1: dialer\0", transcript(hello, challenge))
     with pytest.raises(Refused, match="different clusters"):
         two.receive(pack([mac]))
 
 
-def test_the_bytes_are_those_of_the_document() -> None:
-    """Built by hand from docs/protocol.md, without the product's own functions."""
+def test_handshake_matches_documentation() -> None:
+    """The messages are built by hand from docs/protocol.md, without the handshake module's helpers."""
     two = acceptor()
     hello = ["tenure", 2, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}, 1]
     challenge = unpack(two.receive(pack(hello)) or b"")
@@ -187,13 +187,13 @@ def test_the_bytes_are_those_of_the_document() -> None:
     assert two.done
 
 
-def test_a_client_may_have_the_text_of_a_node_as_its_name() -> None:
+def test_client_may_use_same_id_as_node() -> None:
     shake(dialer(Hello("client", NODE.node_id, b"Z" * 16)), acceptor())
 
 
-def test_another_version_is_told_apart_before_anything_else() -> None:
+def test_protocol_version_is_checked_first() -> None:
     future = pack(["tenure", 3, {"whatever": "comes"}])
-    with pytest.raises(Refused, match=r"version '3'.*update the side with the lower version") as caught:
+    with pytest.raises(Refused, match=r"version '3'.*upgrade the side with the lower version") as caught:
         acceptor().receive(future)
     assert caught.value.code == "version"
     assert isinstance(caught.value.error(), ProtocolError)
@@ -216,10 +216,10 @@ def test_an_unknown_role_is_refused() -> None:
         acceptor().receive(pack(hello))
 
 
-# Nothing old, nothing reflected, nothing changed on the way.
+# Replay, reflection and tampering.
 
 
-def test_a_recorded_handshake_is_of_no_use_against_an_acceptor() -> None:
+def test_acceptor_rejects_replayed_handshake() -> None:
     recorded = shake(dialer(HIGHER_PEER), acceptor(number=2))
     victim = acceptor(number=3)
     victim.receive(recorded[0])
@@ -228,16 +228,16 @@ def test_a_recorded_handshake_is_of_no_use_against_an_acceptor() -> None:
     assert not victim.done
 
 
-def test_a_recorded_challenge_is_of_no_use_against_a_dialer() -> None:
+def test_dialer_rejects_replayed_challenge() -> None:
     recorded = shake(dialer(number=1), acceptor())
     with pytest.raises(Refused, match="different secrets"):
         dialer(number=4).receive(recorded[1])
 
 
-def test_a_dialer_does_not_answer_its_own_proof() -> None:
+def test_dialer_rejects_reflected_proof() -> None:
     one = dialer(HIGHER_PEER)
     challenge = unpack(acceptor(secret=b"unknown to the attacker").receive(one.start()) or b"")
-    # The attacker has no secret; it opens a connection to the victim and hands back what the victim says.
+    # The attacker does not know the secret, so it connects to the victim and reflects the victim's own proof.
     victim = acceptor(HIGHER_PEER, number=5)
     theirs = unpack(victim.receive(pack(["tenure", 2, "client", b"", "x", b"X" * 16, nonce(1), {}, 1])) or b"")
     challenge[4] = theirs[4]
@@ -245,7 +245,7 @@ def test_a_dialer_does_not_answer_its_own_proof() -> None:
         one.receive(pack(challenge))
 
 
-def test_an_acceptors_proof_is_not_a_dialers() -> None:
+def test_acceptor_rejects_reflected_proof() -> None:
     two = acceptor()
     challenge = unpack(two.receive(dialer().start()) or b"")
     with pytest.raises(Refused, match="different secrets"):
@@ -253,7 +253,7 @@ def test_an_acceptors_proof_is_not_a_dialers() -> None:
 
 
 @pytest.mark.parametrize("field", range(2, 9))
-def test_a_hello_changed_on_the_way_is_found(field: int) -> None:
+def test_tampered_hello_is_detected(field: int) -> None:
     one, two = dialer(Hello("client", "c", b"K" * 16, b"C" * 16, {"a": 1})), acceptor()
     hello = unpack(one.start())
     hello[field] = {2: "admin", 3: b"", 4: "d", 5: b"L" * 16, 6: nonce(9), 7: {"a": 2}, 8: 9}[field]
@@ -264,7 +264,7 @@ def test_a_hello_changed_on_the_way_is_found(field: int) -> None:
 
 
 @pytest.mark.parametrize("field", [0, 1, 2, 3, 5, 6])
-def test_a_challenge_changed_on_the_way_is_found(field: int) -> None:
+def test_tampered_challenge_is_detected(field: int) -> None:
     one, two = dialer(), acceptor()
     challenge = unpack(two.receive(one.start()) or b"")
     challenge[field] = {0: "n", 1: b"", 2: b"M" * 16, 3: nonce(9), 5: {}, 6: 9}[field]
@@ -284,7 +284,7 @@ def test_equal_handshakes_differ_by_their_nonces_alone() -> None:
     assert first[2] != second[2]
 
 
-# Garbage, at each step.
+# Invalid data at each step of the handshake.
 
 
 garbage = st.binary(max_size=300) | st.recursive(
@@ -296,7 +296,7 @@ garbage = st.binary(max_size=300) | st.recursive(
 
 @quick
 @given(garbage, st.integers(0, 2))
-def test_an_acceptor_refuses_garbage_and_nothing_else_happens(payload: bytes, step: int) -> None:
+def test_acceptor_rejects_garbage(payload: bytes, step: int) -> None:
     one, two = dialer(PEER), acceptor()
     messages = [one.start()]
     if step >= 1:
@@ -312,7 +312,7 @@ def test_an_acceptor_refuses_garbage_and_nothing_else_happens(payload: bytes, st
 
 @quick
 @given(garbage, st.integers(0, 1))
-def test_a_dialer_refuses_garbage_and_nothing_else_happens(payload: bytes, step: int) -> None:
+def test_dialer_rejects_garbage(payload: bytes, step: int) -> None:
     one, two = dialer(), acceptor()
     if step == 1:
         one.receive(two.receive(one.start()) or b"")
@@ -346,7 +346,7 @@ def test_a_truncated_message_is_refused(step: int, missing: int) -> None:
 
 @quick
 @given(st.integers(0, 8), garbage)
-def test_a_hello_with_one_wrong_field_is_refused_or_wrong_in_proof(field: int, payload: bytes) -> None:
+def test_hello_with_corrupt_field_fails_handshake(field: int, payload: bytes) -> None:
     one, two = dialer(), acceptor()
     hello = unpack(one.start())
     value = unpack(payload) if _readable(payload) else payload
@@ -361,7 +361,7 @@ def test_a_hello_with_one_wrong_field_is_refused_or_wrong_in_proof(field: int, p
         one.receive(challenge or b"")
 
 
-def test_the_text_of_a_stranger_cannot_break_a_log_line() -> None:
+def test_remote_error_text_is_sanitized() -> None:
     with pytest.raises(Refused) as caught:
         acceptor().receive(pack(["error", "secret", "a\nb\x1b[31m" + "x" * 5000]))
     assert caught.value.text.isprintable()
@@ -374,7 +374,7 @@ def test_an_unknown_code_is_a_protocol_error() -> None:
     assert isinstance(caught.value.error(), ProtocolError)
 
 
-# This side's own mistakes.
+# Invalid local configuration.
 
 
 @pytest.mark.parametrize(
@@ -389,7 +389,7 @@ def test_an_unknown_code_is_a_protocol_error() -> None:
         Hello("client", "a", b"I" * 16, info={"much": b"x" * HANDSHAKE_MAX_BYTES}),
     ],
 )
-def test_an_own_hello_that_breaks_the_rules_is_a_usage_error(hello: Hello) -> None:
+def test_invalid_local_hello_raises_usage_error(hello: Hello) -> None:
     with pytest.raises(UsageError):
         dialer(hello)
     with pytest.raises(UsageError):

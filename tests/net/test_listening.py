@@ -1,4 +1,4 @@
-"""Where a node listens: every kind of address, loud failure, and the door is back after a shortage of descriptors."""
+"""Tests listening on each kind of address, the errors for unusable ones, and recovery of the listener."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_ipv6_addresses_work_for_peers_and_clients() -> None:
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
-def test_a_unix_socket_beside_a_port(tmp_path: Path, plain: bool) -> None:
+def test_node_listens_on_unix_socket_and_tcp_port(tmp_path: Path, plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
         path = tmp_path / "s"
@@ -75,7 +75,7 @@ def test_a_unix_socket_beside_a_port(tmp_path: Path, plain: bool) -> None:
     run(work, plain=plain)
 
 
-def test_nodes_may_meet_over_unix_sockets(tmp_path: Path) -> None:
+def test_peers_connect_over_unix_sockets(tmp_path: Path) -> None:
     async def work(env: RealEnv) -> None:
         names = [f"unix:{tmp_path}/{letter}" for letter in "ab"]
         nodes = [Node(env, name, names) for name in names]
@@ -88,7 +88,7 @@ def test_nodes_may_meet_over_unix_sockets(tmp_path: Path) -> None:
     run(work)
 
 
-def test_a_file_that_a_killed_process_left_behind_is_no_obstacle(tmp_path: Path) -> None:
+def test_stale_socket_file_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(path))
@@ -103,8 +103,8 @@ def test_a_file_that_a_killed_process_left_behind_is_no_obstacle(tmp_path: Path)
 
 
 @pytest.mark.shows("H1")
-def test_a_unix_socket_that_was_removed_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also in a program that has changed its directory since."""
+def test_deleted_socket_file_is_recreated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This must also work after the program has changed its working directory."""
     monkeypatch.setattr("tenure.cluster.platform.sockets.PATH_CHECK_S", 0.02)
 
     async def work(env: RealEnv) -> None:
@@ -122,7 +122,7 @@ def test_a_unix_socket_that_was_removed_comes_back(tmp_path: Path, monkeypatch: 
     assert [path.name for path in tmp_path.rglob("*")] == ["elsewhere"]
 
 
-def test_a_unix_socket_in_use_is_refused_and_goes_on(tmp_path: Path) -> None:
+def test_unix_socket_in_use_is_not_taken_over(tmp_path: Path) -> None:
     async def work(env: RealEnv) -> None:
         name = f"unix:{tmp_path}/s"
         first, second = Node(env, name), Node(env, name)
@@ -159,7 +159,7 @@ def test_a_successors_socket_file_is_not_removed(tmp_path: Path) -> None:
         ("unix:/no/such/directory/s", "does not exist", "create it"),
     ],
 )
-def test_an_address_that_cannot_be_used_is_said_at_once(listen: str, text: str, hint: str) -> None:
+def test_unusable_address_raises_usage_error(listen: str, text: str, hint: str) -> None:
     async def work(env: RealEnv) -> None:
         node = Node(env, listen)
         with pytest.raises(UsageError, match=text) as caught:
@@ -198,13 +198,13 @@ def ports_are_free_for_all() -> bool:
 
 @pytest.mark.slow
 @pytest.mark.skipif(ports_are_free_for_all(), reason="on this machine any user may have any port")
-def test_a_port_that_needs_privileges_is_said_at_once() -> None:
+def test_privileged_port_raises_usage_error() -> None:
     said = run_as_anybody(PRIVILEGED_PORT)
     assert "127.0.0.1:1" in said
     assert "permission denied" in said
 
 
-def test_a_port_in_use_is_said_at_once_and_nothing_is_left_open() -> None:
+def test_port_in_use_raises_and_closes_other_listeners() -> None:
     async def work(env: RealEnv) -> None:
         free, taken = addresses(2)
         holder = Node(env, taken)
@@ -213,8 +213,8 @@ def test_a_port_in_use_is_said_at_once_and_nothing_is_left_open() -> None:
         with pytest.raises(UsageError, match="the port is in use") as caught:
             await late.net.start()
         assert taken in caught.value.detail
-        assert "another node or an old process" in caught.value.hint
-        # The first address was given back.
+        assert "stop the node or other process" in caught.value.hint
+        # The first address must have been released.
         again = Node(env, free)
         await again.net.start()
         assert await is_reached(env, taken)
@@ -224,7 +224,7 @@ def test_a_port_in_use_is_said_at_once_and_nothing_is_left_open() -> None:
     run(work)
 
 
-def test_all_addresses_of_a_machine_need_one_to_advertise() -> None:
+def test_node_listens_on_wildcard_address() -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
         everywhere = Address("0.0.0.0", Address.parse(name).port)
@@ -248,7 +248,7 @@ def test_a_hello_that_does_not_fit_the_advertised_address_is_refused() -> None:
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
-def test_sockets_do_not_delay_and_find_out_about_dead_machines(plain: bool) -> None:
+def test_sockets_enable_nodelay_and_keepalive(plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
         node = Node(env, name)
@@ -270,7 +270,7 @@ def test_sockets_do_not_delay_and_find_out_about_dead_machines(plain: bool) -> N
     run(work, plain=plain)
 
 
-def test_a_short_secret_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_short_secret_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
         node = Node(env, name, secret=b"hunter2")
@@ -314,8 +314,8 @@ def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("name", ["this-machine", "localhost"])
-def test_a_name_that_stands_for_the_loopback_here_is_said(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    """As /etc/hosts has it on many systems: the node would call others, and nobody could call it."""
+def test_host_name_resolving_to_loopback_logs_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Many systems map their own name to loopback in /etc/hosts, so other nodes could not connect to this one."""
 
     class Hosts:
         async def getaddrinfo(self, *_: object, **__: object) -> list[object]:

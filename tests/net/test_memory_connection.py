@@ -1,4 +1,4 @@
-"""A connection in memory behaves like one over a socket: bytes in order, nothing early, one end with one reason."""
+"""Checks that an in-memory connection behaves like a socket: ordered, asynchronous, and closed exactly once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def owned(connection: Connection) -> tuple[list[bytes], list[str]]:
-    """Take a connection over; what it delivers, and its ends."""
+    """Set the connection's callbacks, and return the lists that collect its data and its close reasons."""
     data: list[bytes] = []
     ends: list[str] = []
     connection.on_data = data.append
@@ -22,7 +22,7 @@ def owned(connection: Connection) -> tuple[list[bytes], list[str]]:
     return data, ends
 
 
-def test_bytes_go_both_ways_in_order_and_not_at_once() -> None:
+def test_data_is_delivered_in_order_and_asynchronously() -> None:
     async def work(env: RealEnv) -> None:
         near, far = memory_pair(env, client())
         assert near.id != far.id
@@ -42,7 +42,7 @@ def test_bytes_go_both_ways_in_order_and_not_at_once() -> None:
     run(work)
 
 
-def test_what_was_written_before_a_close_is_still_delivered() -> None:
+def test_data_written_before_close_is_delivered() -> None:
     async def work(env: RealEnv) -> None:
         near, far = memory_pair(env, client())
         near_data, near_ends = owned(near)
@@ -52,10 +52,10 @@ def test_what_was_written_before_a_close_is_still_delivered() -> None:
         near.close("again")
         near.write(b"too late")
         far.write(b"not heard")
-        await until(lambda: near_ends and far_ends, "both ends told")
+        await until(lambda: near_ends and far_ends, "both ends are notified")
         far.write(b"into the void")
         far.close("late")
-        await until(lambda: len(near_ends) + len(far_ends) >= 2, "told")
+        await until(lambda: len(near_ends) + len(far_ends) >= 2, "notified")
         assert (near_ends, far_ends) == (["enough"], ["closed by the other side"])
         assert far_data == [b"last words"]
         assert not near_data
@@ -63,7 +63,7 @@ def test_what_was_written_before_a_close_is_still_delivered() -> None:
     run(work)
 
 
-def test_nothing_is_lost_before_the_owner_has_said_where() -> None:
+def test_data_is_buffered_until_callbacks_are_set() -> None:
     async def work(env: RealEnv) -> None:
         near, far = memory_pair(env, client())
         near.write(b"early ")
@@ -83,7 +83,7 @@ def test_nothing_is_lost_before_the_owner_has_said_where() -> None:
         await until(lambda: far.on_closed is not None, "closed")
         ends: list[str] = []
         far.on_closed = ends.append
-        await until(lambda: ends == ["closed by the other side"], "an end before the owner asked is told too")
+        await until(lambda: ends == ["closed by the other side"], "the earlier close is reported")
 
     run(work)
 
@@ -97,7 +97,7 @@ def test_a_receiver_that_does_not_keep_up_is_cut_off() -> None:
         for _ in range(OUTPUT_BUFFER_MAX_BYTES // len(piece) + 1):
             near.write(piece)
         await until(lambda: near_ends and far_ends, "closed")
-        assert "wait to be delivered" in near_ends[0]
+        assert "waiting to be delivered" in near_ends[0]
         assert not far_data
 
     run(work)

@@ -1,4 +1,4 @@
-"""Nodes on real sockets: a whole mesh, frames in order, who is refused, what happens when one goes and comes back."""
+"""Tests the peer mesh over real sockets: connecting, frame order, rejections and reconnects."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.parametrize("secret", [b"a secret", None])
-def test_three_nodes_find_each_other_and_talk(plain: bool, secret: bytes | None) -> None:
+def test_three_nodes_connect_and_exchange_frames(plain: bool, secret: bytes | None) -> None:
     async def work(env: RealEnv) -> None:
         nodes = await mesh(env, 3, secret=secret)
         await formed(nodes)
@@ -84,7 +84,7 @@ def test_a_node_that_comes_back_is_connected_again() -> None:
             await nodes[gone].net.start()
             await formed(nodes)
         for node in nodes:
-            ups = [entry for entry in node.story if entry[0] != "frame"]
+            ups = [entry for entry in node.events if entry[0] != "frame"]
             for peer in {entry[1] for entry in ups}:
                 kinds = [entry[0] for entry in ups if entry[1] == peer]
                 assert kinds == ["up", "down"] * (len(kinds) // 2) + ["up"] * (len(kinds) % 2)
@@ -94,8 +94,8 @@ def test_a_node_that_comes_back_is_connected_again() -> None:
 
 
 @pytest.mark.slow
-def test_both_sides_may_call_when_only_one_of_them_can(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lower one knows a name that does not lead to the higher one; the higher one's calls get through."""
+def test_peers_connect_when_only_higher_id_can_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node with the lower id cannot dial its peer, so only the peer's own attempts succeed."""
 
     async def work(env: RealEnv) -> None:
         low, high = addresses(2)
@@ -119,9 +119,9 @@ def test_a_dropped_peer_is_closed_and_refused_and_may_be_added_again() -> None:
         one, two = await mesh(env, 2)
         await formed([one, two])
         one.net.drop_peer(two.address)
-        assert one.story[-1] == ("down", two.address)
+        assert one.events[-1] == ("down", two.address)
         assert not one.net.send(two.address, b"x")
-        await until(lambda: ("down", one.address) in two.story, "the other side notices")
+        await until(lambda: ("down", one.address) in two.events, "the other side notices")
         one.net.add_peer(two.address)
         await formed([one, two])
         await one.stop()
@@ -142,8 +142,8 @@ def test_a_peer_removed_by_a_callback_gets_nothing_more() -> None:
 
         two.net.on_frame = once
         one.net.send_encoded(two.address, frame(b"a") + frame(b"b"))
-        await until(lambda: ("down", one.address) in two.story, "dropped")
-        await until(lambda: ("down", two.address) in one.story, "noticed")
+        await until(lambda: ("down", one.address) in two.events, "dropped")
+        await until(lambda: ("down", two.address) in one.events, "noticed")
         assert seen == [b"a"]
         await one.stop()
         await two.stop()
@@ -152,7 +152,7 @@ def test_a_peer_removed_by_a_callback_gets_nothing_more() -> None:
 
 
 @pytest.mark.slow
-def test_a_stranger_with_the_secret_is_not_a_peer(caplog: pytest.LogCaptureFixture) -> None:
+def test_non_member_with_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(3)
         one, two = Node(env, names[0], names[:2]), Node(env, names[1], names[:2])
@@ -160,7 +160,7 @@ def test_a_stranger_with_the_secret_is_not_a_peer(caplog: pytest.LogCaptureFixtu
         for node in (one, two, stranger):
             await node.net.start()
         await formed([one, two])
-        await until(lambda: caplog.text.count("code=member") >= 2, "said on both sides")
+        await until(lambda: caplog.text.count("code=member") >= 2, "logged on both sides")
         assert not stranger.net.connected()
         assert one.is_up(two.address)
         for node in (one, two, stranger):
@@ -183,12 +183,12 @@ def test_a_stranger_with_the_secret_is_not_a_peer(caplog: pytest.LogCaptureFixtu
         ("acceptor-lacks-secret", {"secret": None}),
     ],
 )
-def test_the_odd_one_is_refused_on_both_sides_and_the_others_go_on(
+def test_misconfigured_node_is_rejected_and_others_connect(
     code: str, odd: dict[str, bytes | None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(3)
-        # Who lacks the secret calls, or is called, by being the lower or the higher one.
+        # The node with the lowest id dials first, so its position makes it either the dialer or the acceptor.
         at = 0 if code == "dialer-lacks-secret" else 2
         nodes = [
             Node(env, name, names, **({"cluster_id": b"C" * 16} | (odd if number == at else {})))  # type: ignore[arg-type]
@@ -203,7 +203,7 @@ def test_the_odd_one_is_refused_on_both_sides_and_the_others_go_on(
                 {"tenure.cluster.net.node_network", "tenure.cluster.net.dialer"}
                 <= {record.name for record in caplog.records if f"code={code}" in record.getMessage()}
             ),
-            "said on both sides",
+            "logged on both sides",
         )
         assert not nodes[at].net.connected()
         for node in nodes:
@@ -219,13 +219,13 @@ def test_a_second_process_with_the_same_id_is_refused_while_the_first_lives(capl
         nodes = await mesh(env, 2)
         await formed(nodes)
         one, two = nodes
-        before = list(one.story)
-        # It has the id and the secret of the second node, and listens elsewhere.
+        before = list(one.events)
+        # The impostor has the second node's id and secret, but is a different process.
         impostor = Raw(one.address)
         with pytest.raises(Exception, match="another process is connected"):
             await impostor.shake(Hello("peer", two.address, b"I" * 16, info={"boot": b"other"}))
         impostor.close()
-        assert one.story == before
+        assert one.events == before
         assert one.is_up(two.address)
         for node in nodes:
             await node.stop()
@@ -249,13 +249,13 @@ def test_a_peer_that_claims_this_nodes_own_id_is_refused(caplog: pytest.LogCaptu
     assert "code=duplicate" in caplog.text
 
 
-def test_this_node_in_its_own_list_under_another_name_is_said_and_harmless(caplog: pytest.LogCaptureFixture) -> None:
+def test_own_alias_in_peer_list_is_logged_and_harmless(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         name = addresses(1)[0]
         alias = name.replace("127.0.0.1", "localhost")
         node = Node(env, name, [name, alias])
         await node.net.start()
-        await until(lambda: "this node's own" in caplog.text, "said")
+        await until(lambda: "this node's own" in caplog.text, "logged")
         assert not node.net.connected()
         await node.stop()
 
@@ -263,7 +263,7 @@ def test_this_node_in_its_own_list_under_another_name_is_said_and_harmless(caplo
         run(work)
 
 
-def test_an_unreachable_and_an_unresolvable_peer_are_said_once_and_never_in_the_way(
+def test_unreachable_peers_are_logged_once_and_block_nothing(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialer_module, "RETRY_MAX_S", dialer_module.RETRY_MIN_S)
@@ -280,7 +280,7 @@ def test_an_unreachable_and_an_unresolvable_peer_are_said_once_and_never_in_the_
         await until(lambda: all(link._misses >= 4 for link in links), "several tries")
         for peer in (names[2], broken):
             said = [record for record in caplog.records if f"peer={peer} " in record.getMessage()]
-            assert 1 <= len(said) <= 2, "each node says it once"
+            assert 1 <= len(said) <= 2, "each node logs it once"
         for node in nodes:
             await node.stop()
 
@@ -289,8 +289,8 @@ def test_an_unreachable_and_an_unresolvable_peer_are_said_once_and_never_in_the_
 
 
 @pytest.mark.slow
-def test_a_peer_that_says_nothing_any_more_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_module, "PEER_UNHEARD_S", 0.3)
+def test_unresponsive_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_module, "PEER_TIMEOUT_S", 0.3)
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 0.1)
 
     async def work(env: RealEnv) -> None:
@@ -300,7 +300,7 @@ def test_a_peer_that_says_nothing_any_more_is_closed(monkeypatch: pytest.MonkeyP
         silent = Raw(node.address)
         await silent.shake(Hello("peer", names[1], b"S" * 16))
         await until(lambda: node.is_up(names[1]), "connected")
-        await until(lambda: ("down", names[1]) in node.story, "closed when unheard", within_s=3)
+        await until(lambda: ("down", names[1]) in node.events, "closed when unresponsive", within_s=3)
         while await silent.read():
             pass
         silent.close()
@@ -311,7 +311,7 @@ def test_a_peer_that_says_nothing_any_more_is_closed(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.slow
 def test_pings_keep_an_idle_mesh_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_module, "PEER_UNHEARD_S", 0.3)
+    monkeypatch.setattr(mesh_module, "PEER_TIMEOUT_S", 0.3)
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 0.1)
 
     async def work(env: RealEnv) -> None:
@@ -319,7 +319,7 @@ def test_pings_keep_an_idle_mesh_together(monkeypatch: pytest.MonkeyPatch) -> No
         await formed(nodes)
         began = env.clock()
         await until(lambda: env.clock() - began > 0.8, "a while")
-        stories = [[entry[0] for entry in node.story] for node in nodes]
+        stories = [[entry[0] for entry in node.events] for node in nodes]
         assert stories == [["up", "up"]] * 3, "nothing delivered, nothing lost"
         for node in nodes:
             await node.stop()
@@ -336,7 +336,7 @@ def test_a_peers_frame_over_the_limit_closes_it(poison: bytes, caplog: pytest.Lo
         peer = Raw(node.address)
         await peer.shake(Hello("peer", names[1], b"S" * 16))
         await peer.send(frame(b"good") + poison)
-        await until(lambda: ("down", names[1]) in node.story, "closed")
+        await until(lambda: ("down", names[1]) in node.events, "closed")
         assert node.frames(names[1]) == [b"good"]
         peer.close()
         await node.stop()
@@ -363,17 +363,17 @@ def test_a_peer_that_does_not_read_is_closed_at_the_limit(
         sent = 0
         while node.net.send(names[1], payload):
             sent += len(payload)
-            assert sent < 50 << 20, "no end to it"
-        await until(lambda: ("down", names[1]) in node.story, "closed")
+            assert sent < 50 << 20, "the buffer limit was not enforced"
+        await until(lambda: ("down", names[1]) in node.events, "closed")
         peer.close()
         await node.stop()
 
     with caplog.at_level(logging.INFO):
         run(work, plain=plain)
-    assert "does not read" in caplog.text
+    assert "is not reading" in caplog.text
 
 
-def test_what_is_no_address_is_refused_as_a_peer() -> None:
+def test_invalid_peer_address_is_rejected() -> None:
     async def work(env: RealEnv) -> None:
         with pytest.raises(UsageError, match="no port"):
             Node(env, "127.0.0.1:7101", ["127.0.0.1"])
@@ -382,16 +382,16 @@ def test_what_is_no_address_is_refused_as_a_peer() -> None:
 
 
 @pytest.mark.slow
-def test_an_owner_may_refuse_by_its_own_policy(caplog: pytest.LogCaptureFixture) -> None:
+def test_accept_callback_can_reject_peer(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(2)
         one = Node(env, names[0], names, accept=lambda hello: ("member", "not today") if hello.role == "peer" else None)
         two = Node(env, names[1], names)
         await one.net.start()
         await two.net.start()
-        # The policy is about callers; this node's own calls are its own decision.
+        # The callback applies only to incoming connections, so stop this node from dialing.
         one.net._links[names[1]].dialer.rest(reached=False)
-        await until(lambda: "not today" in caplog.text, "said")
+        await until(lambda: "not today" in caplog.text, "logged")
         await one.stop()
         await two.stop()
 

@@ -1,4 +1,4 @@
-"""Exactly one connection per peer, whatever happens: simultaneous calls, cuts, resets, pauses, crashes, restarts."""
+"""Checks that each pair of peers ends up with one connection after simultaneous dials, partitions and crashes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net import mesh as mesh_module
-from tenure.cluster.net.mesh import PEER_UNHEARD_S, PING, FrameSink, PeerStream, refuse_second
+from tenure.cluster.net.mesh import PEER_TIMEOUT_S, PING, FrameSink, PeerStream, check_duplicate_connection
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
@@ -28,7 +28,7 @@ STILL_S = 4.0
 
 
 class Member:
-    """One host's node, through its lives. Checks, as it happens, what must hold at every moment."""
+    """One host's node across its restarts. It checks the connection invariants on every callback."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -42,7 +42,7 @@ class Member:
         self.net: NodeNetwork
 
     def boot(self) -> None:
-        """Begin a new life. Frames carry the life and a number, so that a receiver sees their order."""
+        """Start or restart the node. Frames contain the restart count and a sequence number, to check their order."""
         self.life += 1
         self.sent = 0
         self.last = {}
@@ -85,7 +85,7 @@ class Member:
 
 
 class World(SimWorld):
-    """Three members and what befalls them."""
+    """A simulation of three members under random faults."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(random.Random(seed))
@@ -93,8 +93,8 @@ class World(SimWorld):
         self.loop.set_exception_handler(lambda loop, context: self.faults.append(context))
         self.members = [Member(self, name) for name in NAMES]
 
-    def strike(self) -> None:
-        """One piece of bad luck."""
+    def inject_fault(self) -> None:
+        """Inject one random fault."""
         one, other = self.rng.sample(self.members, 2)
         match self.rng.randrange(9):
             case 0 | 1:
@@ -112,7 +112,7 @@ class World(SimWorld):
                 one.host.crash()
                 self.loop.call_later(self.rng.choice((0.01, 0.2, 2.0)), self._reboot, one, one.host.life)
             case 7 | 8:
-                # What is under way arrives late, perhaps after what the next connection brings.
+                # Delay the data in flight, so that it may arrive after data from the next connection.
                 self.network.slow(one.name, other.name, 1.0)
                 self.network.lose(one.name, other.name)
 
@@ -131,7 +131,7 @@ class World(SimWorld):
         until_s = self.loop.time() + STORM_S
         while self.loop.time() < until_s:
             await self.pass_time(self.rng.expovariate(2.0))
-            self.strike()
+            self.inject_fault()
         self.network.heal()
         await self.pass_time(CALM_S)
         for member in self.members:
@@ -153,27 +153,27 @@ class World(SimWorld):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_after_any_storm_each_pair_has_one_connection_oneconn(seed: int) -> None:
+def test_one_connection_per_pair_after_random_faults_oneconn(seed: int) -> None:
     World(seed).play()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", LONG_SEEDS)
-def test_after_many_storms_each_pair_has_one_connection_oneconn(seed: int) -> None:
+def test_one_connection_per_pair_for_many_seeds_oneconn(seed: int) -> None:
     World(1_000 + seed).play()
 
 
 @pytest.fixture
-def no_courtesy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_module, "COURTESY_S", 0.0)
-    # Nothing may depend on the first ping.
+def no_dial_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_module, "DIAL_DELAY_S", 0.0)
+    # Delay pings, so that the test cannot pass because of one.
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 60.0)
 
 
 @pytest.mark.fast
-@pytest.mark.usefixtures("no_courtesy")
+@pytest.mark.usefixtures("no_dial_delay")
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
-def test_when_all_call_at_once_one_connection_of_each_pair_survives_oneconn(plain: bool) -> None:
+def test_simultaneous_dials_leave_one_connection_oneconn(plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         for _ in range(8):
             names = addresses(3)
@@ -188,7 +188,7 @@ def test_when_all_call_at_once_one_connection_of_each_pair_survives_oneconn(plai
                 lambda n=nodes: all(len(one.frames(two.address)) == 1 for one in n for two in n if one is not two),  # type: ignore[misc]
                 "what was sent came through the one that survived",
             )
-            assert all(len([entry for entry in node.story if entry[0] == "down"]) <= 1 for node in nodes), "flapping"
+            assert all(len([entry for entry in node.events if entry[0] == "down"]) <= 1 for node in nodes), "flapping"
             for node in nodes:
                 await node.stop()
 
@@ -196,8 +196,8 @@ def test_when_all_call_at_once_one_connection_of_each_pair_survives_oneconn(plai
 
 
 @pytest.mark.fast
-def test_what_the_lower_peer_did_not_choose_is_closed_oneconn() -> None:
-    """Two connections of the lower peer are ready; it decides for the second one; nothing of the first is delivered."""
+def test_connection_not_chosen_is_closed_oneconn() -> None:
+    """The lower-id peer opens two connections and chooses the second, so the first must be closed unused."""
 
     async def work(env: RealEnv) -> None:
         low, high = addresses(2)
@@ -206,14 +206,14 @@ def test_what_the_lower_peer_did_not_choose_is_closed_oneconn() -> None:
         first, second = Raw(high), Raw(high)
         for raw in (first, second):
             await raw.shake(Hello("peer", low, b"L" * 16, info={"boot": b"one"}))
-        assert not node.story, "nothing was decided yet"
+        assert not node.events, "nothing was decided yet"
         await second.send(PING + frame(b"second"))
         await until(lambda: node.frames(low) == [b"second"], "the chosen one is used")
-        # For the caller this handshake is over: what is no frame must not be sent to it any more.
+        # The dialer considers this handshake complete, so the node must close without sending an error message.
         assert await first.read() == b""
         await second.send(frame(b"more"))
         await until(lambda: node.frames(low) == [b"second", b"more"], "it stays")
-        assert [entry[0] for entry in node.story] == ["up", "frame", "frame"]
+        assert [entry[0] for entry in node.events] == ["up", "frame", "frame"]
         first.close()
         second.close()
         await node.stop()
@@ -222,8 +222,8 @@ def test_what_the_lower_peer_did_not_choose_is_closed_oneconn() -> None:
 
 
 @pytest.mark.fast
-def test_a_younger_connection_whose_decision_is_late_is_not_closed_oneconn() -> None:
-    """The decision for an older connection arrives while a younger one waits for its own."""
+def test_newer_connection_awaiting_confirmation_stays_open_oneconn() -> None:
+    """The confirmation for an older connection arrives while a newer one is still waiting for its own."""
 
     async def work(env: RealEnv) -> None:
         low, high = addresses(2)
@@ -238,7 +238,7 @@ def test_a_younger_connection_whose_decision_is_late_is_not_closed_oneconn() -> 
         await until(lambda: node.frames(low) == [b"older", b"younger"], "then the younger one")
         while await older.read():
             pass
-        assert [entry[0] for entry in node.story] == ["up", "frame", "down", "up", "frame"]
+        assert [entry[0] for entry in node.events] == ["up", "frame", "down", "up", "frame"]
         older.close()
         younger.close()
         await node.stop()
@@ -246,7 +246,7 @@ def test_a_younger_connection_whose_decision_is_late_is_not_closed_oneconn() -> 
     run(work)
 
 
-# The decision itself.
+# Unit tests of the duplicate connection check.
 
 
 def _live(env: RealEnv, boot: bytes) -> PeerStream:
@@ -263,15 +263,17 @@ def _live(env: RealEnv, boot: bytes) -> PeerStream:
         ("a:1", b"same", 2.0, None),
         ("c:1", b"same", 0.0, None),
         ("a:1", b"other", 0.0, "duplicate"),
-        ("c:1", b"other", PEER_UNHEARD_S - 0.1, "duplicate"),
-        ("a:1", b"other", PEER_UNHEARD_S + 0.1, None),
+        ("c:1", b"other", PEER_TIMEOUT_S - 0.1, "duplicate"),
+        ("a:1", b"other", PEER_TIMEOUT_S + 0.1, None),
     ],
 )
-def test_whether_a_second_connection_is_taken(own: str, boot: bytes, age_s: float, code: str | None) -> None:
+def test_duplicate_connection_check(own: str, boot: bytes, age_s: float, code: str | None) -> None:
     loop = asyncio.new_event_loop()
     env = RealEnv(loop)
     live = _live(env, b"same")
-    refused = refuse_second(own, Hello("peer", "b:1", b"B" * 16, info={"boot": boot}), live, live.since + age_s)
+    refused = check_duplicate_connection(
+        own, Hello("peer", "b:1", b"B" * 16, info={"boot": boot}), live, live.since + age_s
+    )
     assert (refused.code if refused else None) == code
-    assert refuse_second(own, live.hello, None, 0.0) is None
+    assert check_duplicate_connection(own, live.hello, None, 0.0) is None
     loop.close()

@@ -1,4 +1,4 @@
-"""Connections that mean no good: bounded in number, in bytes, in time; closed with a reason; everybody else unharmed."""
+"""Checks that unauthenticated connections are limited in number, size and time, and do not affect other clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.fast
 
 
 async def is_served(env: RealEnv, node: Node) -> bool:
-    """Whether an honest client gets what it asks for."""
+    """Check that a legitimate client can connect and have its data echoed."""
     connection, data, _ = await opened(env, node.address)
     connection.write(b"hello")
     await until(lambda: data == [b"hello"], "an honest client is served")
@@ -52,7 +52,7 @@ HOSTILE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["client", "peer"])
-def test_what_a_stranger_says_of_itself_takes_little_more_than_its_bytes(role: str) -> None:
+def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
     own = Hello("peer", "10.0.0.2:7101", b"N" * 16)
     told: list[Hello] = []
 
@@ -72,13 +72,13 @@ def test_what_a_stranger_says_of_itself_takes_little_more_than_its_bytes(role: s
         tracemalloc.stop()
     dialer, acceptor = DialerHandshake(hello, b"s" * 16, b"n" * NONCE_BYTES), accepting()
     acceptor.receive(dialer.receive(acceptor.receive(dialer.start()) or b"") or b"")
-    # Of a client nothing is kept; of a peer all, once it has proven itself.
+    # A client's info is discarded. A peer's info is decoded once it has authenticated.
     assert [each.info for each in told] == [hello.info if role == "peer" else {}]
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.parametrize("what", HOSTILE)
-def test_what_is_no_handshake_is_told_why_and_closed(what: str, plain: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_handshake_gets_error_and_is_closed(what: str, plain: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
@@ -112,7 +112,7 @@ def test_random_bytes_do_no_harm(seed: int) -> None:
             try:
                 await raw.send(rng.randbytes(size))
             except OSError:
-                continue  # It was closed before all of it was sent.
+                continue  # The node closed the connection before all the data was sent.
         assert await is_served(env, node)
         for raw in strangers:
             raw.close()
@@ -122,7 +122,7 @@ def test_random_bytes_do_no_harm(seed: int) -> None:
     run(work)
 
 
-def test_bytes_come_slowly_one_at_a_time_and_still_count() -> None:
+def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
@@ -137,7 +137,7 @@ def test_bytes_come_slowly_one_at_a_time_and_still_count() -> None:
     run(work)
 
 
-def test_who_says_nothing_is_closed_in_time(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 0.2)
 
     async def work(env: RealEnv) -> None:
@@ -158,7 +158,7 @@ def test_who_says_nothing_is_closed_in_time(monkeypatch: pytest.MonkeyPatch, cap
     assert "no handshake within 0.2 s" in caplog.text
 
 
-def test_who_stops_half_way_is_closed_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_handshake_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 0.2)
 
     async def work(env: RealEnv) -> None:
@@ -173,9 +173,7 @@ def test_who_stops_half_way_is_closed_in_time(monkeypatch: pytest.MonkeyPatch) -
     run(work)
 
 
-def test_a_flood_of_the_silent_throws_out_its_own_oldest(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_idle_connection_flood_evicts_oldest(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr("tenure.cluster.net.pending_handshakes.UNAUTHENTICATED_MAX", 20)
 
     async def work(env: RealEnv) -> None:
@@ -187,7 +185,7 @@ def test_a_flood_of_the_silent_throws_out_its_own_oldest(
             await until(lambda n=number: len(node.net._pending_handshakes) == min(n + 1, 20), "they are in")  # type: ignore[misc]
         assert await flood[0].read() == b"", "the oldest is closed"
         connection.write(b"still here")
-        await until(lambda: data == [b"still here"], "who has shaken hands is not thrown out")
+        await until(lambda: data == [b"still here"], "the authenticated client is still connected")
         assert await is_served(env, node)
         for raw in flood:
             raw.close()
@@ -197,7 +195,7 @@ def test_a_flood_of_the_silent_throws_out_its_own_oldest(
 
     with caplog.at_level(logging.DEBUG, "tenure.cluster.net"):
         run(work)
-    assert "more than 20 connections have not shaken hands" in caplog.text
+    assert "more than 20 connections are unauthenticated" in caplog.text
 
 
 @pytest.mark.shows("G5")
@@ -217,7 +215,7 @@ def test_a_client_with_the_node_id_of_a_peer_leaves_nothing_behind() -> None:
     run(work)
 
 
-def test_a_stranger_writes_no_lines_of_its_own_into_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_remote_error_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
@@ -231,18 +229,18 @@ def test_a_stranger_writes_no_lines_of_its_own_into_the_log(caplog: pytest.LogCa
     assert all(message.isprintable() for message in caplog.messages)
 
 
-def test_the_same_complaint_is_not_repeated_and_there_is_an_end_to_different_ones() -> None:
+def test_log_throttle_limits_repeated_and_distinct_messages() -> None:
     now = 0.0
     complaints = LogThrottle(lambda: now)
-    assert complaints.is_news(("secret", "a"))
-    assert not complaints.is_news(("secret", "a"))
-    assert sum(complaints.is_news(("secret", str(number))) for number in range(1000)) == DIFFERENT_MAX - 1
+    assert complaints.should_log(("secret", "a"))
+    assert not complaints.should_log(("secret", "a"))
+    assert sum(complaints.should_log(("secret", str(number))) for number in range(1000)) == DIFFERENT_MAX - 1
     now = REPEAT_S
-    assert complaints.is_news(("secret", "a"))
-    assert not complaints.is_news(("secret", "a"))
+    assert complaints.should_log(("secret", "a"))
+    assert not complaints.should_log(("secret", "a"))
 
 
-def test_only_who_knows_the_secret_is_believed_that_a_node_was_removed() -> None:
+def test_removal_is_accepted_only_from_authenticated_peer() -> None:
     async def work(env: RealEnv) -> None:
         mine, other = addresses(2)
         told: list[str] = []
@@ -260,13 +258,13 @@ def test_only_who_knows_the_secret_is_believed_that_a_node_was_removed() -> None
         one = Node(env, mine, [mine, other])
         one.net.on_removed = lambda peer, text: told.append(f"{peer} says {text}")
         await one.net.start()
-        # By the second call the first one's refusal was read.
+        # By the time the node dials again, it has read the first rejection.
         await asyncio.wait_for(asyncio.to_thread(lie), 8.0)
         impostor.close()
         believed, told[:] = list(told), []
         peer = Node(env, other, accept=lambda hello: ("removed", "so it is"))
         await peer.net.start()
-        await until(lambda: bool(told), "the true one is heard")
+        await until(lambda: bool(told), "the real peer is believed")
         await one.stop()
         await peer.stop()
         assert not believed

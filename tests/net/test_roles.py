@@ -1,4 +1,4 @@
-"""A secret for each role: who has one serves it and no other (G6); how secrets are written down, and that no text shows one (G3)."""
+"""Tests per-role secrets (G6), the secret file format, and that no message reveals a secret (G3)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def hello_of(role: str, node_id: str) -> Hello:
 
 
 @pytest.mark.shows("G6")
-def test_each_role_has_its_own_secret_and_no_other_serves(caplog: pytest.LogCaptureFixture) -> None:
+def test_secret_is_valid_only_for_its_role(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         low, high = addresses(2)
         node = Node(env, low, [high], secret=SECRETS)
@@ -60,7 +60,7 @@ def test_nodes_with_a_secret_for_each_role_find_each_other() -> None:
     run(work)
 
 
-def test_a_role_without_a_secret_is_closed(caplog: pytest.LogCaptureFixture) -> None:
+def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, secret={role: SECRETS[role] for role in ("peer", "client")})
         at = Address.parse(node.address)
@@ -84,7 +84,7 @@ def test_one_secret_serves_every_role() -> None:
     assert not Secrets.of(None)
 
 
-def test_a_client_without_the_secret_of_its_role_does_not_call() -> None:
+def test_client_without_role_secret_fails_before_connecting() -> None:
     async def work(env: RealEnv) -> None:
         connector = TcpConnector(["127.0.0.1:1"], Secrets.of({"client": SECRETS["client"]}))
         with pytest.raises(UsageError, match="no secret for the role admin") as caught:
@@ -122,19 +122,22 @@ def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        (b"", "f holds 0 bytes"),
-        (b"hunter2 hunter2", "f holds 15 bytes"),
-        (b"h" * (SECRET_MAX_BYTES + 1), "f holds 4097 bytes"),
-        (b"client: hunter2\n", "f, line 1 holds 7 bytes"),
-        (b"client: hunter2hunter2hunter2\nhunter2: hunter2hunter2\n", "f, line 2 begins with no role"),
-        (b"pear: hunter2hunter2hunter2\n", "f, line 1 begins with no role"),
-        (b"# hunter2\n\npear: hunter2hunter2hunter2\nclient: hunter2hunter2hunter2\n", "f, line 3 begins with no role"),
-        (b"hunter2hunter2hunter2\nhunter2hunter2hunter2\n", "f, line 1 begins with no role"),
+        (b"", "f: the secret is 0 bytes long"),
+        (b"hunter2 hunter2", "f: the secret is 15 bytes long"),
+        (b"h" * (SECRET_MAX_BYTES + 1), "f: the secret is 4097 bytes long"),
+        (b"client: hunter2\n", "f, line 1: the secret is 7 bytes long"),
+        (b"client: hunter2hunter2hunter2\nhunter2: hunter2hunter2\n", "f, line 2 does not start with a role"),
+        (b"pear: hunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
+        (
+            b"# hunter2\n\npear: hunter2hunter2hunter2\nclient: hunter2hunter2hunter2\n",
+            "f, line 3 does not start with a role",
+        ),
+        (b"hunter2hunter2hunter2\nhunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
         (b"peer: hunter2hunter2hunter2\npeer: hunter2hunter2hunter2\n", "line 2: the role peer is repeated"),
     ],
 )
 @pytest.mark.shows("G3")
-def test_a_file_that_holds_no_secrets_is_refused_and_not_shown(text: bytes, complaint: str) -> None:
+def test_invalid_secret_file_is_rejected_without_revealing_it(text: bytes, complaint: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_secrets(text, "f")
     assert complaint in str(caught.value)
@@ -145,8 +148,8 @@ def test_a_file_that_holds_no_secrets_is_refused_and_not_shown(text: bytes, comp
 @pytest.mark.shows("H4")
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
-def test_a_file_is_read_as_its_editor_showed_it(encoding: str, line_end: str) -> None:
-    """Editors add byte order marks; people write capital letters and comments. Such a file was once one secret for all roles."""
+def test_secret_file_tolerates_editor_encodings(encoding: str, line_end: str) -> None:
+    """A byte order mark, a capitalized role or a comment must not turn the file into one secret for all roles."""
     roles = line_end.join(["# keep this safe", "Peer: " + "p" * 16, "CLIENT: " + "c" * 16, ""]).encode(encoding)
     secrets = parse_secrets(roles, "f")
     assert (secrets.of_role("peer"), secrets.of_role("client"), secrets.named("admin")) == (b"p" * 16, b"c" * 16, False)
@@ -154,7 +157,7 @@ def test_a_file_is_read_as_its_editor_showed_it(encoding: str, line_end: str) ->
     assert {parse_secrets(alone, "f").of_role(role) for role in ROLES} == {b"s" * 16}
 
 
-def test_an_application_may_pass_what_its_file_holds() -> None:
+def test_secret_argument_accepts_file_contents() -> None:
     text = "peer: one secret\nclient: another\n"
     for given in (text, text.encode()):
         assert Secrets.of(given).of_role("client") == b"another"
@@ -165,6 +168,6 @@ def test_an_application_may_pass_what_its_file_holds() -> None:
         Secrets.of({"peer": text})
 
 
-def test_random_bytes_are_one_secret_whatever_they_hold() -> None:
+def test_binary_data_is_a_single_secret() -> None:
     data = b"\x80peer: \n\x01\x02client\n" + bytes(range(16))
     assert parse_secrets(data, "f").of_role("admin") == data

@@ -1,4 +1,4 @@
-"""TLS: who is let in, what both sides say when somebody is not, and that a handshake belongs to its own TLS connection (G6)."""
+"""Tests certificate validation, TLS error messages, and binding the handshake to its TLS connection (G6)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def is_served(env: RealEnv, node: Node, tls: Credentials) -> None:
 
 
 @pytest.mark.fast
-def test_nodes_and_clients_talk_over_tls_whoever_dials(credentials: dict[str, Credentials], plain: bool) -> None:
+def test_peers_and_clients_communicate_over_tls(credentials: dict[str, Credentials], plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         nodes = await mesh(env, 3, tls=credentials["node"])
         await formed(nodes)
@@ -90,17 +90,17 @@ def test_nodes_and_clients_talk_over_tls_whoever_dials(credentials: dict[str, Cr
     run(work, plain=plain)
 
 
-# Who calls how, and what the two sides say.
+# For each misconfigured client: the error that it gets, and the message that the node logs.
 CALLERS = {
-    "wrong ca": ("alert unknown ca|refused this side's", "certificate is refused: unable to get|self-signed"),
-    "expired": ("certificate expired", "certificate is refused: certificate has expired"),
-    "wrong belief": ("certificate is refused", "unknown ca"),
-    "no tls": ("requires TLS", "requires TLS, and the other side speaks without it"),
+    "wrong ca": ("alert unknown ca|rejected this side's", "certificate was rejected: unable to get|self-signed"),
+    "expired": ("certificate expired", "certificate was rejected: certificate has expired"),
+    "wrong belief": ("certificate was rejected", "unknown ca"),
+    "no tls": ("requires TLS", "requires TLS, but the other side does not use TLS"),
 }
 
 
 @pytest.mark.parametrize("how", CALLERS)
-def test_who_has_no_good_certificate_is_refused_in_one_line_on_both_sides(
+def test_bad_certificate_is_reported_on_both_sides(
     how: str, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
@@ -109,7 +109,7 @@ def test_who_has_no_good_certificate_is_refused_in_one_line_on_both_sides(
             await opened(env, node, credentials.get(how))
         assert "\n" not in str(caught.value)
         assert "--tls-ca" in caught.value.hint
-        await until(lambda: "handshake.refused who=" in caplog.text, "the node says so too")
+        await until(lambda: "handshake.refused who=" in caplog.text, "the node logs it too")
         await is_served(env, node, credentials["client"])
         assert len(node.clients) == 1
         await node.stop()
@@ -121,10 +121,10 @@ def test_who_has_no_good_certificate_is_refused_in_one_line_on_both_sides(
 
 
 @pytest.mark.shows("G6")
-def test_without_any_certificate(
+def test_client_without_certificate_is_rejected(
     ours: Authority, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The stranger is Python's own TLS client: it believes the authority and shows nothing."""
+    """Connect with Python's standard TLS client, which trusts the authority but presents no certificate."""
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
@@ -149,23 +149,21 @@ def test_without_any_certificate(
     assert "the other side has no certificate" in caplog.text
 
 
-def test_a_caller_with_tls_meets_a_node_without(
+def test_tls_client_rejects_plaintext_node(
     credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        with pytest.raises(AuthenticationError, match="speaks without TLS"):
+        with pytest.raises(AuthenticationError, match="does not use TLS"):
             await opened(env, node, credentials["client"])
-        await until(lambda: "the caller speaks TLS, and" in caplog.text, "the node says so too")
+        await until(lambda: "the connecting side uses TLS, but" in caplog.text, "the node logs it too")
         await node.stop()
 
     with caplog.at_level(logging.INFO, "tenure.cluster.net"):
         run(work, plain=plain)
 
 
-def test_a_node_that_is_not_who_its_certificate_names_is_not_talked_to(
-    ours: Authority, credentials: dict[str, Credentials]
-) -> None:
+def test_client_rejects_certificate_for_another_host(ours: Authority, credentials: dict[str, Credentials]) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=Credentials(ours.issue("elsewhere", "10.9.8.7", "node-9.example")))
         with pytest.raises(AuthenticationError, match="IP address mismatch"):
@@ -176,25 +174,25 @@ def test_a_node_that_is_not_who_its_certificate_names_is_not_talked_to(
 
 
 @pytest.mark.shows("G6")
-def test_a_client_certificate_makes_no_peer(
+def test_client_certificate_cannot_act_as_peer(
     credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without a secret the certificate alone must tell a node from a client."""
+    """Without a secret, only the certificate distinguishes a node from a client."""
 
     async def work(env: RealEnv) -> None:
         low, high = addresses(2)
         node = Node(env, low, [high], secret=None, tls=credentials["node"])
         await node.net.start()
         at, hello = Address.parse(low), Hello("peer", high, b"P" * 16)
-        with pytest.raises(AuthenticationError, match=f"does not name the host '{HOST}'"):
+        with pytest.raises(AuthenticationError, match=f"is not valid for the host '{HOST}'"):
             await open_client(env, at, hello, None, 5.0, credentials["client"])
-        assert not node.story
+        assert not node.events
         await node.stop()
 
     run(work)
 
 
-def test_a_peer_without_tls_and_one_with_never_meet(
+def test_tls_and_plaintext_peers_do_not_connect(
     credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
@@ -203,9 +201,11 @@ def test_a_peer_without_tls_and_one_with_never_meet(
         odd = Node(env, names[2], names)
         for node in (*nodes, odd):
             await node.net.start()
-        await until(lambda: nodes[0].is_up(names[1]) and nodes[1].is_up(names[0]), "the two are whole")
-        await until(lambda: "requires TLS" in caplog.text and "speaks without TLS" in caplog.text, "all say why")
-        assert not odd.story
+        await until(lambda: nodes[0].is_up(names[1]) and nodes[1].is_up(names[0]), "the TLS nodes are connected")
+        await until(
+            lambda: "requires TLS" in caplog.text and "does not use TLS" in caplog.text, "all nodes log the reason"
+        )
+        assert not odd.events
         for node in (*nodes, odd):
             await node.stop()
 
@@ -215,9 +215,7 @@ def test_a_peer_without_tls_and_one_with_never_meet(
 
 @pytest.mark.fast
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_both_ends_agree_on_what_binds_and_no_two_connections_do(
-    files: dict[str, Tls], version: ssl.TLSVersion
-) -> None:
+def test_channel_binding_is_shared_and_unique(files: dict[str, Tls], version: ssl.TLSVersion) -> None:
     bindings = set()
     for _ in range(3):
         near, far = Credentials(files["client"]), Credentials(files["node"])
@@ -239,10 +237,10 @@ def test_both_ends_agree_on_what_binds_and_no_two_connections_do(
 
 
 @pytest.mark.shows("G6")
-def test_a_handshake_that_is_carried_between_two_tls_connections_is_refused(
+def test_handshake_relayed_between_tls_connections_is_rejected(
     credentials: dict[str, Credentials],
 ) -> None:
-    """Somebody with a good certificate stands between an operator and a node, and passes everything on."""
+    """A man-in-the-middle with a valid certificate relays all data between a client and a node."""
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
@@ -301,7 +299,7 @@ def test_a_handshake_that_is_carried_between_two_tls_connections_is_refused(
     ids=["too much", "garbage", "http", "one byte"],
 )
 @pytest.mark.shows("G5")
-def test_garbage_before_tls_is_closed_and_harms_nobody(
+def test_garbage_before_tls_is_closed(
     said: bytes, credentials: dict[str, Credentials], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 0.3)
@@ -319,7 +317,7 @@ def test_garbage_before_tls_is_closed_and_harms_nobody(
     run(work)
 
 
-def test_a_caller_without_tls_can_read_why(credentials: dict[str, Credentials]) -> None:
+def test_plaintext_client_gets_readable_tls_error(credentials: dict[str, Credentials]) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
         raw = Raw(node.address)
@@ -361,7 +359,7 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
         (Tls(good.cert, good.key, "/no/ca.pem"), "tls ca '/no/ca.pem'"),
         (Tls(good.cert, files["client"].key, good.ca), "key values mismatch"),
         (Tls(str(nothing), good.key, good.ca), "cannot be used"),
-        (Tls(good.cert, good.key, str(nothing)), "holds no certificate"),
+        (Tls(good.cert, good.key, str(nothing)), "contains no certificate"),
         (Tls(good.cert, good.key, str(marked)), "begins with a byte order mark"),
         ("tls", "must be a tenure.cluster.Tls, not str"),
     ]
@@ -379,7 +377,7 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
 @pytest.mark.parametrize(
     ("host", "secure", "is_said"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)]
 )
-def test_a_secret_without_tls_is_said_to_leave_the_wire_open(
+def test_secret_without_tls_logs_warning(
     host: str, secure: bool, is_said: bool, credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
@@ -393,8 +391,8 @@ def test_a_secret_without_tls_is_said_to_leave_the_wire_open(
     assert ("wire.open" in caplog.text) is is_said
 
 
-def test_a_caller_with_tls_says_nothing_without_it(credentials: dict[str, Credentials]) -> None:
-    """Whoever stands in between could take TLS away otherwise, by an answer of its own."""
+def test_tls_client_never_falls_back_to_plaintext(credentials: dict[str, Credentials]) -> None:
+    """Otherwise a man-in-the-middle could strip TLS by replying in plaintext."""
 
     async def work(env: RealEnv) -> None:
         heard: list[bytes] = []
@@ -408,7 +406,7 @@ def test_a_caller_with_tls_says_nothing_without_it(credentials: dict[str, Creden
 
         server = await asyncio.get_running_loop().create_server(Downgrader, HOST, 0)
         at = Address(HOST, server.sockets[0].getsockname()[1])
-        with pytest.raises(AuthenticationError, match="speaks without TLS"):
+        with pytest.raises(AuthenticationError, match="does not use TLS"):
             await open_client(env, at, client(), None, 5.0, credentials["client"])
         server.close()
         assert b"tenure" not in b"".join(heard)
@@ -418,8 +416,6 @@ def test_a_caller_with_tls_says_nothing_without_it(credentials: dict[str, Creden
 
 
 @pytest.mark.parametrize("host", [".example", "x" * 64 + ".example", "", "a..b"])
-def test_a_host_that_no_certificate_can_name_is_a_failure_and_no_traceback(
-    host: str, credentials: dict[str, Credentials]
-) -> None:
-    with pytest.raises(TlsFailure, match="cannot be a name in a certificate"):
+def test_invalid_host_name_raises_tls_failure(host: str, credentials: dict[str, Credentials]) -> None:
+    with pytest.raises(TlsFailure, match="is not a valid host name for TLS"):
         credentials["client"].dialing(host).begin()

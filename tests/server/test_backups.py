@@ -196,7 +196,7 @@ def test_while_a_restored_group_waits_nobody_is_told_that_the_name_is_held() -> 
         done.result(5)
         assert 0 < coordinator.status().grants_in <= 0.8
         for wait_time in (0.0, 0.1):
-            with pytest.raises(Unavailable, match="nothing is granted yet"):
+            with pytest.raises(Unavailable, match="no leases are granted yet"):
                 coordinator.acquire("job", lease_time=1.0, wait_time=wait_time)
         assert coordinator.acquire("job", lease_time=1.0, wait_time=20.0) is not None
         assert coordinator.status().grants_in == 0

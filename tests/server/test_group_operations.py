@@ -124,5 +124,5 @@ def test_one_process_has_no_group_to_change() -> None:
     with tenure.local() as coordinator:
         (me,) = coordinator.members.list()
         assert (me.node_id, me.role, me.voter) == ("local", "leader", True)
-        with pytest.raises(tenure.UsageError, match="one process without a raft group"):
+        with pytest.raises(tenure.UsageError, match="a local coordinator has no Raft group"):
             coordinator.members.add("h:1")

@@ -62,7 +62,7 @@ def test_one_process_whose_clock_is_none_to_begin_with_does_not_begin() -> None:
             env.close()
 
     for wall_s in NONE_TO_BEGIN_WITH:
-        with pytest.raises(CoordinationError, match="Set the clock of this machine"):
+        with pytest.raises(CoordinationError, match="Correct this machine's clock"):
             asyncio.run(begin(wall_s))
     assert asyncio.run(begin(0.0)) == 1
     assert asyncio.run(begin(WALL_MAX_MS // 1000)) == (WALL_MAX_MS // 1000) << 21
@@ -77,7 +77,7 @@ def test_a_node_whose_clock_is_none_to_begin_with_stops_with_one_line(tmp_path: 
         config = NodeConfig(Address.parse(f"unix:{tmp_path}/node"), single=True, ephemeral=True)
         node = await Node.start(env, config, said.append)
         try:
-            with pytest.raises(CoordinationError, match="Set the clock"):
+            with pytest.raises(CoordinationError, match="Correct this machine's clock"):
                 await node.ready(10.0)
             return said, node.server.batcher.serving, bool(node._storage.meta.joined)
         finally:
@@ -87,7 +87,7 @@ def test_a_node_whose_clock_is_none_to_begin_with_stops_with_one_line(tmp_path: 
 
     for wall_s in NONE_TO_BEGIN_WITH[:3]:
         (why,), serving, joined = asyncio.run(begin(wall_s))
-        assert why.startswith(f"the wall clock says {wall_s:.0f} s since 1970")
+        assert why.startswith(f"cannot form a Raft group: the wall clock reads {wall_s:.0f} s since 1970")
         assert not serving
         assert not joined
 
@@ -102,7 +102,7 @@ def test_a_member_whose_clock_is_none_to_begin_with_forms_no_group_until_it_is_s
     for a, b in ("AB", "BC", "AC"):
         group.link(a, b)
     (why,) = group["B"].fatal
-    assert "Set the clock of this machine" in why
+    assert "Correct this machine's clock" in why
     assert not group["B"].storage.meta.joined
     assert not group["A"].fatal + group["C"].fatal
     group.kill("B")
@@ -157,8 +157,8 @@ def _nothing_else(group: Group) -> None:
 @pytest.mark.parametrize(
     ("cluster_id", "meanwhile", "says"),
     [
-        (b"c" * 16, _clock_was_set, "Set the clock of this machine"),
-        (b"too short", _nothing_else, f"the answer to INIT was {int(Status.INVALID)}"),
+        (b"c" * 16, _clock_was_set, "Correct this machine's clock"),
+        (b"too short", _nothing_else, f"the INIT operation failed with status {int(Status.INVALID)}"),
     ],
 )
 @pytest.mark.shows("I2")

@@ -1,4 +1,4 @@
-"""A backup of real processes under load, restored into a new group; and a group that goes on with one survivor of three (E11, E15)."""
+"""Restore a backup taken under load into a new group, and recover a group from one surviving node (E11, E15)."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ LEASE_S = 3.0
 
 
 def said(arguments: Sequence[str], cwd: Path) -> Any:
-    """What a command with ``--json`` says. It must succeed."""
+    """Run a command with ``--json``, check that it succeeds, and return its parsed output."""
     done = command([*arguments, "--json"], cwd)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
 class Load:
-    """Acquires and releases, and remembers every token. Its leases are short, but for those that it is told to keep."""
+    """Acquires short leases on three threads, releases every other one, and records all tokens."""
 
     def __init__(self, coordinator: tenure.Coordinator) -> None:
         self.tokens: list[int] = []
@@ -63,7 +63,7 @@ class Load:
 
 
 def restore(node: NodeProcess, saved: str, cwd: Path) -> Any:
-    """Give the node a new directory, made of a backup."""
+    """Restore the backup into a new data directory for this node."""
     node.data_dir = node.data_dir.with_name(node.data_dir.name + "-restored")
     group = ["--listen", node.address, "--peers", ",".join(node.peers), "--data-dir", str(node.data_dir)]
     return said(["snapshot", "restore", saved, *group], cwd)
@@ -71,7 +71,7 @@ def restore(node: NodeProcess, saved: str, cwd: Path) -> Any:
 
 @pytest.mark.timeout(180)
 @pytest.mark.shows("E15", "I2")
-def test_a_restored_group_grants_nothing_while_holders_from_before_may_run(tmp_path: Path) -> None:
+def test_restored_group_grants_nothing_until_old_leases_expire(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as before:
         early = before.acquire("early", lease_time=LEASE_S)
         assert early is not None
@@ -93,8 +93,7 @@ def test_a_restored_group_grants_nothing_while_holders_from_before_may_run(tmp_p
         made = [restore(node, "backup", tmp_path) for node in group.nodes]
         assert len({each["cluster_id"] for each in made} | {saved["cluster_id"]}) == 2
         assert made[0]["wait"] == LEASE_S
-        # A holder from after the backup, as long-lived as any that the old group could have left.
-        # The group may form, and begin its wait, before ``start`` returns.
+        # Take the time first, because the group may form and begin its wait before ``start`` returns.
         begun = time.monotonic()
         group.start()
         group.wait_ready()
@@ -102,15 +101,15 @@ def test_a_restored_group_grants_nothing_while_holders_from_before_may_run(tmp_p
             eventually(lambda: after.status().cluster_id == made[0]["cluster_id"], 20.0, "the group has its id")
             status = after.status()
             waits_s = time.monotonic() - begun
-            # On a machine that is so slow that the wait is over, there is nothing to refuse.
+            # On a very slow machine the wait may already be over, and then nothing is refused.
             if status.grants_in > 0.5:
-                with pytest.raises(tenure.Unavailable, match="nothing is granted yet"):
+                with pytest.raises(tenure.Unavailable, match="no leases are granted yet"):
                     after.acquire("late", lease_time=1.0)
             lease = after.acquire("late", lease_time=10.0, wait_time=60.0)
             granted_s = time.monotonic() - begun
-            assert lease is not None, "who waits is served when the wait is over"
+            assert lease is not None, "a waiting client gets the lease after the wait"
             assert granted_s >= LEASE_S * 0.98, (granted_s, waits_s)
-            assert late.confidence == "lost", "granted while a holder from after the backup believes"
+            assert late.confidence == "lost", "granted while an old holder still relies on it"
             assert lease.token > max([*load.tokens, late.token, early.token])
             fresh = after.acquire("early", lease_time=10.0)
             assert fresh is not None
@@ -118,17 +117,17 @@ def test_a_restored_group_grants_nothing_while_holders_from_before_may_run(tmp_p
 
 
 def what_it_has(node: NodeProcess, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Ask a node that has just been started for a backup of what it has."""
+    """Try to save a backup from the local state of a node that has just been started."""
     return command(["snapshot", "save", "last-resort", "--any-node", "--connect", node.address, "--timeout", "20"], cwd)
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.shows("E11")
-def test_one_survivor_of_three_goes_on_alone_and_the_lost_are_refused(tmp_path: Path) -> None:
+def test_recovered_survivor_continues_alone_and_rejects_old_members(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as before:
         held = before.acquire("job", lease_time=LEASE_S)
         assert held is not None
-        # A node that was killed before it knew the id of its group would be refused for another reason.
+        # A node that is killed before it learns the group's id would be rejected for a different reason.
         eventually(
             lambda: all(getattr(node.status(), "cluster_id", "") for node in group.nodes), 20.0, "all know their group"
         )
@@ -139,7 +138,7 @@ def test_one_survivor_of_three_goes_on_alone_and_the_lost_are_refused(tmp_path: 
         refused = what_it_has(survivor, tmp_path)
         assert refused.returncode == 69
         assert "recover" in refused.stderr, (
-            "what it knows to be committed is nothing at all: such a backup would grant at once"
+            "a restarted node knows of no committed entries, so its backup would be empty and grant leases immediately"
         )
         survivor.kill()
         call = ["recover", "--listen", survivor.address, "--single", "--data-dir", str(survivor.data_dir)]

@@ -1,4 +1,4 @@
-"""``join`` raises the reason that keeps its node from a raft group, not only that there is no leader."""
+"""When a node cannot join a Raft group, ``join`` raises the specific reason instead of a generic outage."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_different_secrets() -> None:
     for error in raised:
         assert isinstance(error, tenure.errors.AuthenticationError), raised
         assert "have different secrets for the role peer" in error.detail
-        assert "give the same secret to both sides" in error.hint
+        assert "configure the same secret on both sides" in error.hint
 
 
 def test_different_members() -> None:
@@ -50,16 +50,16 @@ def test_different_members() -> None:
         ({"listen": a, "peers": [b]}, {"listen": b, "peers": [a, absent]}),
         ({"listen": d, "peers": [c, absent]}, {"listen": c, "peers": [d]}),
     )
-    assert all("has the members" in str(error) for error in raised), raised
-    assert f"not reached: {absent}" in str(raised[1])
+    assert all("is configured with the members" in str(error) for error in raised), raised
+    assert f"unreachable: {absent}" in str(raised[1])
 
 
 @pytest.mark.shows("H7")
-def test_a_node_that_others_know_by_another_name() -> None:
+def test_node_listed_under_a_different_address() -> None:
     first, second = free_ports(2)
     a, b = f"127.0.0.1:{first}", f"localhost:{second}"
     raised = refusals(({"listen": a, "peers": f"127.0.0.1:{second}"}, {"listen": b, "peers": a}))
-    assert f"the node at 127.0.0.1:{second} says that it is {b}" in raised[0].detail
+    assert f"the node at 127.0.0.1:{second} identifies itself as {b}" in raised[0].detail
     assert "list each node under the address that it advertises" in raised[0].hint
 
 
@@ -72,16 +72,16 @@ def test_adding_a_member_by_another_name(tmp_path: Path, monkeypatch: pytest.Mon
     with tenure.join(group, single=True, ephemeral=True), tenure.connect(group, role="admin") as operator:
         node.start()
         try:
-            eventually(lambda: "listener.open" in node.log(), 20, "it listens")
-            with pytest.raises(tenure.CoordinationError, match=f"says that it is {newcomer}"):
+            eventually(lambda: "listener.open" in node.log(), 20, "the node listens")
+            with pytest.raises(tenure.CoordinationError, match=f"identifies itself as {newcomer}"):
                 operator.members.add(f"localhost:{second}", timeout=20)
         finally:
             node.kill()
 
 
-def test_nobody_there_is_still_an_outage() -> None:
+def test_unreachable_peer_raises_unavailable() -> None:
     a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
-    with pytest.raises(tenure.Unavailable, match=f"not reached: {b}"):
+    with pytest.raises(tenure.Unavailable, match=f"unreachable: {b}"):
         tenure.join(a, b, ephemeral=True, ready_timeout=0.5)
 
 

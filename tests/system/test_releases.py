@@ -1,4 +1,4 @@
-"""Two releases meet, as real processes: they work together, or both say why not."""
+"""Real processes of two releases either work together, or both report why they cannot."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.system.support_run_log import Run, judge
 pytestmark = pytest.mark.shows("J3")
 
 WITHIN_S = 30.0
-# The first commit with format levels. Every later one must run beside it.
+# The first commit with format levels. Every later commit must interoperate with it.
 EARLIEST = "f9e4a98"
 
 
@@ -36,12 +36,12 @@ def test_older_protocol_is_refused_with_advice_on_both_sides(role: str, tmp_path
             old.sendall(frame(pack(["tenure", 1, role, b"", "127.0.0.1:1", b"I" * 16, b"N" * 32, {}])))
             kind, code, text = unpack(answer.read(int.from_bytes(answer.read(4), "big")))
         assert (kind, code) == ("error", "version")
-        assert "update the side with the lower version" in text
+        assert "upgrade the side with the lower version" in text
         eventually(lambda: text in node.log(), WITHIN_S, "the node logs the same")
 
 
 def build_next_release(directory: Path) -> dict[str, str]:
-    """Build this source with one more format level. Returns the environment of its processes."""
+    """Build this source with the next format level, and return the environment variables for running that build."""
     for folder in ("cluster", "ext", "src"):
         shutil.copytree(
             ROOT / folder, directory / folder, symlinks=True, ignore=shutil.ignore_patterns("*.so", "__pycache__")
@@ -73,7 +73,7 @@ def wait_until_it_votes(coordinator: tenure.Coordinator, node: NodeProcess) -> N
 
 
 class Update:
-    """A raft group that is updated, and a client of this release that holds a lease all the time."""
+    """Drives a rolling upgrade of a Raft group through a client of the current release."""
 
     def __init__(self, group: NodeGroup, coordinator: tenure.Coordinator) -> None:
         self._group = group
@@ -86,7 +86,7 @@ class Update:
         self._group.wait_ready()
 
     def level_with_leader(self, node: NodeProcess) -> int:
-        """Let this node lead and grant a name. Returns the level of the group."""
+        """Make this node the Raft leader, check that it grants a lease, and return the group's format level."""
         coordinator = self._coordinator
         wait_until_it_votes(coordinator, node)
         coordinator.transfer_leadership(node.address)
@@ -111,7 +111,7 @@ def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
         update.restart(first, newer)
         update.restart(second, newer)
         assert [update.level_with_leader(node) for node in (last, second, first)] == [FORMAT_LEVEL] * 3
-        # A member that is down holds the level, so you can still go back.
+        # The level does not rise while a member is down, so a downgrade is still possible.
         last.kill()
         assert update.level_with_leader(second) == FORMAT_LEVEL
         update.restart(last, {})
@@ -162,12 +162,12 @@ class Clients(ExitStack):
         ]
 
     def go_on(self) -> None:
-        """Wait until each has made a hundred more runs."""
+        """Wait until every client has completed another hundred runs."""
         goals = {label: len(self.said(label, "run")) + 100 for label in self.processes}
         eventually(
             lambda: all(len(self.said(label, "run")) >= goal for label, goal in goals.items()),
             120.0,
-            "all clients go on",
+            "all clients make progress",
         )
 
     def end(self) -> None:
@@ -192,7 +192,7 @@ def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> N
         for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
             clients.add(label, environ)
         clients.go_on()
-        # The page revokes by token, which these nodes do not know. They must refuse that, and end no lease.
+        # The dashboard revokes by token, which the old nodes do not support. They must reject it and revoke nothing.
         with pytest.raises(tenure.CoordinationError) as refusal:
             coordinator.revoke("held/old-1", token=1)
         assert refusal.value.applied == "no"

@@ -1,6 +1,6 @@
-"""``join_or_connect``: one process is the node, another takes over when it ends, and what the others hold lives on.
+"""With ``join_or_connect``, one process runs the node, another takes over when it exits, and leases survive.
 
-``test_prefork.py`` has a real server.
+``test_prefork.py`` tests the same with a real server.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.system.program_shared_node import take_seat
 
-# Promised are two seconds; a machine that is busy with other tests gets more.
+# The documented limit is two seconds, but the machine may be busy with other tests.
 BACK_WITHIN_S = 8.0
 
 
 class Site:
-    """Where the processes of one machine meet: a socket, an address, a data directory."""
+    """The socket, address and data directory that the processes on one machine share."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -49,7 +49,7 @@ class Site:
 
     @contextlib.contextmanager
     def seat(self) -> Iterator[tenure.Coordinator]:
-        """A seat of this process."""
+        """Call ``join_or_connect`` in the test process."""
         coordinator = take_seat(str(self.socket), self.listen, str(self.directory / "data"), self.peers)
         yield coordinator
         coordinator.close(limit=0)
@@ -58,7 +58,7 @@ class Site:
         return int(Path(f"{self.socket}.lock").read_text() or 0)
 
     def start(self, mode: str = "plain") -> subprocess.Popen[str]:
-        """A process that has taken its seat."""
+        """Start a process and wait until its ``join_or_connect`` call has returned."""
         process = self.begin(mode)
         self.wait_seated(process, mode)
         return process
@@ -80,7 +80,7 @@ class Site:
         self.said = {}
         while not {"seated", *(["child"] if mode == "fork" else [])} <= set(self.said):
             word, _, rest = process.stdout.readline().strip().partition(" ")
-            assert word, "it has ended"
+            assert word, "the process has exited"
             self.said[word] = rest
 
     def close(self) -> None:
@@ -96,7 +96,7 @@ class Site:
 
 @pytest.fixture
 def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Site]]:
-    """Three, as if each were a machine of its own."""
+    """Three sites, as if on separate machines."""
     made = [Site(tmp_path_factory.mktemp("seats")) for _ in range(3)]
     yield made
     for site in made:
@@ -108,7 +108,7 @@ def site(sites: list[Site]) -> Site:
     return sites[0]
 
 
-def test_a_sibling_takes_over_and_what_it_holds_lives_on(site: Site) -> None:
+def test_sibling_takes_over_and_keeps_its_leases(site: Site) -> None:
     first = site.start()
     with site.seat() as coordinator:
         assert site.node() == first.pid
@@ -130,7 +130,7 @@ def test_a_sibling_takes_over_and_what_it_holds_lives_on(site: Site) -> None:
         assert later.token > plain.token
 
 
-def test_a_group_of_machines_serves_on_while_one_of_them_changes_its_node(sites: list[Site]) -> None:
+def test_group_keeps_serving_during_a_takeover_on_one_machine(sites: list[Site]) -> None:
     for site in sites:
         site.peers = ",".join(each.listen for each in sites)
     begun = [(site, site.begin()) for site in sites]
@@ -151,7 +151,7 @@ def _all_connected(coordinator: tenure.Coordinator) -> bool:
     return len(status.members) == 3 and all(member["connected"] for member in status.members)
 
 
-def test_a_node_that_is_closed_hands_over_to_who_is_there(site: Site) -> None:
+def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
     with site.seat():
         assert site.node() == os.getpid()
         other = site.start()
@@ -161,7 +161,7 @@ def test_a_node_that_is_closed_hands_over_to_who_is_there(site: Site) -> None:
         assert site.node() == other.pid
 
 
-def test_what_an_ended_process_held_is_free_when_its_time_is_over(site: Site) -> None:
+def test_lease_expires_normally_across_a_takeover(site: Site) -> None:
     other = site.start()
     with site.seat() as coordinator:
         held = coordinator.acquire("job", lease_time=2.0)
@@ -174,12 +174,12 @@ def test_what_an_ended_process_held_is_free_when_its_time_is_over(site: Site) ->
 
 
 @pytest.mark.shows("D2")
-def test_a_forked_child_keeps_nothing_that_would_keep_others_from_taking_over(site: Site) -> None:
+def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
     parent = site.start("fork")
     assert site.node() == parent.pid
     assert site.said["granted"] == "True"
     with site.seat() as coordinator:
-        # Its child lives on, with copies of the lock, the sockets and our connection.
+        # The child survives, and it inherited the lock, the sockets and the connection from this process.
         parent.kill()
         parent.wait()
         assert coordinator.acquire("job", timeout=BACK_WITHIN_S) is not None
@@ -187,8 +187,8 @@ def test_a_forked_child_keeps_nothing_that_would_keep_others_from_taking_over(si
 
 
 @pytest.mark.shows("H1")
-def test_files_that_are_swept_away_come_back(site: Site) -> None:
-    """As by tmpwatch or a deploy script. A new worker once failed to start then, and its server gave up."""
+def test_deleted_socket_and_lock_file_are_recreated(site: Site) -> None:
+    """tmpwatch or a deploy script may delete these files, which must not stop a new worker from starting."""
     first = site.start()
     with site.seat() as sibling:
         lock = Path(f"{site.socket}.lock")
@@ -206,7 +206,7 @@ def test_files_that_are_swept_away_come_back(site: Site) -> None:
             assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
-def test_tasks_take_seats_too(site: Site) -> None:
+def test_asyncio_join_or_connect(site: Site) -> None:
     async def main() -> list[Any]:
         options: dict[str, Any] = {"single": True, "data_dir": str(site.directory / "data")}
         one = await tenure.aio.join_or_connect(site.socket, site.listen, **options)
@@ -221,7 +221,7 @@ def test_tasks_take_seats_too(site: Site) -> None:
     assert refused is None
 
 
-def test_without_a_majority_both_the_node_and_its_sibling_say_so(site: Site) -> None:
+def test_node_and_sibling_raise_unavailable_without_a_majority(site: Site) -> None:
     (elsewhere,) = free_ports(1)
 
     async def main() -> list[Any]:
@@ -237,15 +237,15 @@ def test_without_a_majority_both_the_node_and_its_sibling_say_so(site: Site) -> 
     assert not site.socket.exists()
 
 
-def test_bad_places_are_refused(site: Site) -> None:
+def test_invalid_socket_path_or_address_is_rejected(site: Site) -> None:
     def refused(socket_path: str, listen: str = "127.0.0.1:1") -> str:
         with pytest.raises(tenure.UsageError) as caught:
             tenure.cluster.join_or_connect(socket_path, listen, single=True, data_dir=str(site.directory / "data"))
         return str(caught.value)
 
-    assert "begin it with /" in refused("node.sock")
+    assert "pass an absolute path" in refused("node.sock")
     assert "lock file /no/such/place/node.sock.lock" in refused("/no/such/place/node.sock")
-    assert "no address has" in refused(f"{site.socket}\0")
+    assert "contains an invalid character" in refused(f"{site.socket}\0")
     with tenure.join(site.listen, single=True, ephemeral=True):
         assert "in use" in refused(str(site.socket), site.listen)
 
@@ -263,7 +263,7 @@ def test_bad_places_are_refused(site: Site) -> None:
         {"listen": None},
     ],
 )
-def test_what_says_nothing_is_refused(site: Site, given: dict[str, Any]) -> None:
+def test_invalid_argument_is_rejected(site: Site, given: dict[str, Any]) -> None:
     arguments = {"listen": site.listen, "single": "peers" not in given, **given}
     with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
         tenure.cluster.join_or_connect(site.socket, **arguments)
@@ -272,9 +272,7 @@ def test_what_says_nothing_is_refused(site: Site, given: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize("trouble", [OSError(errno.EMFILE, "too many open files"), MemoryError(), ValueError()])
-def test_who_could_not_try_once_still_takes_over_later(
-    site: Site, trouble: Exception, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_takeover_is_retried_after_an_error(site: Site, trouble: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     failed: list[str] = []
 
     def failing(path: str) -> LockedFile:
@@ -285,13 +283,13 @@ def test_who_could_not_try_once_still_takes_over_later(
 
     with site.seat() as node, site.seat() as other:
         monkeypatch.setattr(shared_node, "LockedFile", failing)
-        eventually(lambda: failed, 5, "a try that fails")
+        eventually(lambda: failed, 5, "a failed attempt")
         node.close()
         assert other.acquire("job", timeout=20) is not None
 
 
 @pytest.mark.shows("J9")
-def test_pause_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[float] = []
 
     def failing(path: str) -> LockedFile:
@@ -301,13 +299,11 @@ def test_pause_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.Mo
     monkeypatch.setattr(shared_node, "AFTER_FAILURE_S", 0.01)
     with site.seat(), site.seat():
         monkeypatch.setattr(shared_node, "LockedFile", failing)
-        eventually(lambda: len(tried) >= 7, 10, "seven tries")
+        eventually(lambda: len(tried) >= 7, 10, "seven attempts")
     assert tried[6] - tried[0] > 0.6
 
 
-def test_who_finds_no_space_for_its_note_takes_its_seat_all_the_same(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_starts_if_its_pid_cannot_be_written(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The socket's directory may be full, /tmp for instance, while the data directory's disk is not."""
     write = os.pwrite
 
@@ -321,7 +317,7 @@ def test_who_finds_no_space_for_its_note_takes_its_seat_all_the_same(
         assert node.acquire("job") is not None
 
 
-def test_trouble_of_an_unknown_kind_is_told_and_no_wait_for_ever(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpected_error_is_raised_instead_of_hanging(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     def failing(path: str) -> LockedFile:
         raise ZeroDivisionError
 
@@ -331,9 +327,7 @@ def test_trouble_of_an_unknown_kind_is_told_and_no_wait_for_ever(site: Site, mon
 
 
 @pytest.mark.parametrize("way", ["join", "join_or_connect"])
-def test_who_is_interrupted_while_its_node_begins_leaves_nothing_that_is_locked(
-    site: Site, way: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupt_during_startup_leaves_no_lock_behind(site: Site, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     data = site.directory / "data"
     place = [site.listen] if way == "join" else [site.socket, site.listen]
 

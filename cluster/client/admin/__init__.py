@@ -1,1 +1,1 @@
-"""What operators ask of single nodes."""
+"""Administrative requests that operators send to individual nodes."""

@@ -1,4 +1,4 @@
-"""Downloads a backup, piece by piece."""
+"""Downloads a backup in chunks."""
 
 from __future__ import annotations
 
@@ -13,22 +13,24 @@ Piece = tuple[bytes, int, int, bytes]
 
 
 def fetch_backup(coordinator: Coordinator, *, any_node: bool, timeout_s: float) -> bytes:
-    """Download a backup; blocks. Needs the admin role.
+    """Download a backup, blocking until it is complete. This requires the admin role.
 
     Args:
-        any_node: take it from any node, whose state may be behind. Otherwise from the raft leader.
-        timeout_s: for each piece. With many leases, the node needs a while to make the first one.
+        any_node: accept a backup from any node, even though its state may be stale. If false, download it from the Raft
+            leader.
+        timeout_s: the timeout for each chunk. With many leases, the node takes a while to produce the first chunk.
 
     Raises:
-        UsageError: not the admin role.
-        Unavailable, ProtocolError: nothing was changed.
+        UsageError: the client does not have the admin role.
+        Unavailable, ProtocolError: the download failed. Nothing was changed.
     """
     backend, made, data = raft_of(coordinator), b"", bytearray()
     while True:
         next_piece = Operation("snapshot save", (int(Op.BACKUP), made, len(data)), _piece, anywhere=any_node)
         backup_id, size, offset, piece = backend.run(backend.request(next_piece, timeout_s))
         if backup_id != made or offset != len(data):
-            # Another node answers, or this one has forgotten the backup. Start again.
+            # The chunk belongs to another backup, because a different node replied or this node discarded the first
+            # one. Start over.
             made, data = backup_id, bytearray()
             if offset:
                 continue
@@ -40,8 +42,8 @@ def fetch_backup(coordinator: Coordinator, *, any_node: bool, timeout_s: float) 
 def _piece(reply: Reply) -> Piece:
     backup_id, piece = reply[1], reply[4]
     if type(backup_id) is not bytes or type(piece) is not bytes:
-        raise ValueError("not a piece of a backup")
+        raise ValueError("malformed backup chunk")
     size, offset = replies.number(reply, 2), replies.number(reply, 3)
     if not piece or offset + len(piece) > size:
-        raise ValueError("a piece that is nowhere in its backup")
+        raise ValueError("the chunk is empty or extends past the end of the backup")
     return backup_id, size, offset, piece

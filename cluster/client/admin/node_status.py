@@ -1,4 +1,7 @@
-"""Asks each node for its own view. A coordinator cannot: it moves on to the raft leader as soon as it knows it."""
+"""Queries each node for its own status.
+
+A coordinator cannot do this, because it switches to the Raft leader as soon as it finds it.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,13 @@ from tenure.core.runtime.io_thread import IoThread
 _LENGTH_BYTES: Final = 4
 
 
-def ask_nodes(
+def query_nodes(
     addresses: Iterable[str], *, secret: Secret = None, tls: Tls | None = None, timeout_s: float = 5.0
 ) -> dict[str, Any]:
-    """Return the answer to STATUS of each node that gives one within ``timeout_s``, by address.
+    """Return the STATUS reply of each node that responds within ``timeout_s``, keyed by address.
 
-    ``clock_ahead_s`` is added: how far the node's wall clock is ahead of this machine's.
+    Each reply gets an extra key, ``clock_ahead_s``: the seconds by which the node's wall clock is ahead of this
+    machine's.
     """
     wanted = list(addresses)
     connector = TcpConnector(wanted, Secrets.of(secret), timeout_s, None if tls is None else Credentials(tls))
@@ -62,7 +66,7 @@ async def _status(env: Env, connector: Connector, address: str) -> Mapping[str, 
                 return
             number, reply, *_ = unpack(bytes(received[_LENGTH_BYTES:end]))
             del received[:end]
-            # 0: a push.
+            # Request number 0 marks a push message, not a reply.
             if number and not answer.done():
                 status = reply[1]
                 answer.set_result({**status, "clock_ahead_s": status["wall_ms"] / 1000 - env.wall()})

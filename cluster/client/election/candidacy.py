@@ -1,4 +1,4 @@
-"""A candidacy: one user of a candidate's registration."""
+"""Registers candidates for strategic elections. A ``Candidacy`` is one reference to such a registration."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from tenure.cluster.client import replies
 from tenure.cluster.client.election.candidates import EncodedCandidate
 from tenure.cluster.client.election.registrations import CandidateRegistration, Registrations
 from tenure.cluster.client.link.dispatcher import Dispatcher
-from tenure.cluster.client.operations import Operation, VerbRequest
+from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.candidates import Candidacy
 
 
 def _drop(dispatcher: Dispatcher, registrations: Registrations, registration: CandidateRegistration) -> None:
-    # A forked child has only a copy of its parent's candidacy.
+    # A forked child has only a copy of the candidacy, and must not unregister its parent's candidate.
     if not dispatcher.forked:
         dispatcher.post(registrations.drop, registration)
 
 
-class KeepCandidateRequest(VerbRequest):
-    """Registers a candidate, and keeps it registered from then on. The caller gets a ``Candidacy``."""
+class KeepCandidateRequest(OperationRequest):
+    """Registers a candidate and keeps renewing the registration. The result is a ``Candidacy``."""
 
     _candidacy: Candidacy | None = None
 
@@ -42,7 +42,8 @@ class KeepCandidateRequest(VerbRequest):
         if self._dispatcher.closing:
             self.on_stopped()
             return
-        # The candidacy exists before the request is sent. Whatever becomes of the request, forgetting the candidacy ends it.
+        # Create the candidacy before sending the request. However the request ends, garbage collection of the candidacy
+        # then removes the registration.
         self._registration = self._registrations.join(*self._candidate)
         end = functools.partial(_drop, self._dispatcher, self._registrations, self._registration)
         self._candidacy = Candidacy(self._registration.name.decode("ascii"), self._registration.shown, end)
@@ -58,13 +59,17 @@ class KeepCandidateRequest(VerbRequest):
         self.finish(candidacy)
 
     def on_deadline(self, unknown: bool) -> float | None:
-        # Whoever keeps the error keeps this request too, through the frames of the traceback.
+        # Drop the reference, because a caller that keeps the exception also keeps this request alive through the
+        # traceback.
         self._candidacy = None
         return super().on_deadline(unknown)
 
 
 def register(name: bytes, encoded: EncodedCandidate, ttl_ms: int, *, only_if_absent: bool = False) -> Operation[bool]:
-    """The value: whether the candidate is registered. False only with ``only_if_absent``."""
+    """Return the operation that registers a candidate.
+
+    Its result is True, or False if ``only_if_absent`` is set and the candidate was already registered.
+    """
     code = Op.CANDIDATE_ADD if only_if_absent else Op.CANDIDATE_REGISTER
     frame = (int(code), name, encoded.node_id, ttl_ms, encoded.info)
     return Operation(

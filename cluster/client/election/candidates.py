@@ -1,4 +1,4 @@
-"""Candidates as the bytes that are sent."""
+"""Encodes and decodes candidates in their wire format."""
 
 from __future__ import annotations
 
@@ -15,25 +15,34 @@ from tenure.core.errors import UsageError
 
 
 class EncodedCandidate(NamedTuple):
-    """A checked candidate, as it is sent."""
+    """A validated candidate in its wire format."""
 
     node_id: bytes
     info: bytes
 
 
 def encoded(candidate: CandidateInfo, *unique: bytes) -> EncodedCandidate:
-    """Encode what a candidate says of itself, and perhaps an id that makes this registration unique. Raises UsageError."""
+    """Encode a candidate's weight, rank and metadata, plus an optional id that makes the registration unique.
+
+    Raises UsageError if a value is invalid or the result is too large.
+    """
     info = pack([float(candidate.weight), candidate.rank, arguments.metadata(candidate.metadata), *unique])
     if len(info) > CANDIDATE_INFO_MAX_BYTES:
         raise UsageError(
-            f"weight, rank and metadata have {len(info)} bytes", f"keep them within {CANDIDATE_INFO_MAX_BYTES} bytes"
+            f"the candidate's weight, rank and metadata take {len(info)} bytes",
+            f"shorten the metadata; the limit is {CANDIDATE_INFO_MAX_BYTES} bytes in total",
         )
     return EncodedCandidate(arguments.node_id(candidate.node_id), info)
 
 
-class Look(NamedTuple):
-    """A view of the candidates, and: seconds until the name is free, seconds until the group grants leases again after a restore, and the
-    number of the newest event. 0 seconds mean now.
+class CandidatePoll(NamedTuple):
+    """The result of polling the candidates for a name.
+
+    Attributes:
+        view: the registered candidates.
+        free_in: seconds until the lock is free, or 0 if it is free now.
+        grants_in: seconds until a restored group grants leases again, or 0 if it does now.
+        event: the sequence number of the latest event.
     """
 
     view: Candidates
@@ -42,17 +51,17 @@ class Look(NamedTuple):
     event: int
 
 
-def read_look(name: str, reply: Reply) -> Look:
-    """Raises ValueError if the reply is malformed."""
+def read_candidate_poll(name: str, reply: Reply) -> CandidatePoll:
+    """Parse a CANDIDATES reply. Raises ValueError if it is malformed."""
     infos = tuple(map(_read_candidate, reply[7]))
     view = Candidates(name, number(reply, 2), number(reply, 1) / 1000, number(reply, 3), infos)
-    return Look(view, number(reply, 4) / 1000, number(reply, 5) / 1000, number(reply, 6))
+    return CandidatePoll(view, number(reply, 4) / 1000, number(reply, 5) / 1000, number(reply, 6))
 
 
 def _read_candidate(row: Any) -> CandidateInfo:
     if type(row) is not list or len(row) != 7 or type(row[0]) is not bytes or type(row[1]) is not bytes:
-        raise ValueError("not a candidate")
-    weight, rank, metadata = _read_words(row[1])
+        raise ValueError("malformed candidate")
+    weight, rank, metadata = _read_info(row[1])
     started, completed = (None if row[at] is None else number(row, at) / 1000 for at in (3, 4))
     return CandidateInfo(
         row[0].decode("utf-8", "replace"),
@@ -67,9 +76,11 @@ def _read_candidate(row: Any) -> CandidateInfo:
     )
 
 
-def _read_words(info: bytes) -> tuple[float, int, Mapping[str, Any]]:
-    """Read what ``encoded`` made. Bytes of another origin read as a weight that no strategy elects, so that the other candidates stay
-    visible.
+def _read_info(info: bytes) -> tuple[float, int, Mapping[str, Any]]:
+    """Decode the weight, rank and metadata written by ``encoded``.
+
+    Malformed data yields a weight of NaN, which no strategy elects. This keeps one bad registration from hiding the
+    other candidates.
     """
     try:
         weight, rank, metadata, *_ = unpack(info)

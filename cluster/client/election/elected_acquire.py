@@ -1,6 +1,7 @@
-"""An acquisition by election: look at the candidates, let the strategy choose, claim, pause, look again.
+"""Acquires a lease by election: poll the candidates, run the strategy, claim the lease if elected, and repeat.
 
-Nothing here grants a lease. The log does, and only against the very view that the strategy saw.
+The client never decides on its own. The lease table grants a claim only if the set of candidates is still the one that
+the strategy saw.
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ from typing import Any, Final, NamedTuple
 
 from tenure.cluster.client import replies
 from tenure.cluster.client.acquire import AcquireRequest, Phase
-from tenure.cluster.client.election.candidates import Look, read_look
+from tenure.cluster.client.election.candidates import CandidatePoll, read_candidate_poll
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.link.dispatcher import Dispatcher
-from tenure.cluster.client.operations import Operation, VerbRequest
+from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_requests import WatchRequest, lease_events
@@ -27,17 +28,19 @@ from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
 from tenure.core.watch import Page
 
-# How often a caller looks again while the name is free and others may claim it first. The raft leader answers from memory.
-LOOK_EVERY_S: Final = 0.1
-# While the name is held, an event wakes the caller. This covers missed events, and changes that are no events.
-HELD_LOOK_EVERY_S: Final = 1.0
-# Candidates that change at every look must not keep the caller busy.
-OVERTAKEN_MAX: Final = 3
+# The poll interval while the lock is free and other candidates have priority. Polls are cheap, because the Raft leader
+# serves them from memory.
+POLL_S: Final = 0.1
+# The poll interval while the lock is held. An event normally wakes the caller, so this only covers missed events and
+# changes that produce none.
+HELD_POLL_S: Final = 1.0
+# The limit on immediate retries after the candidates changed, so that constant changes do not cause a busy loop.
+CONFLICT_RETRIES_MAX: Final = 3
 _REFUSALS: Final = (Status.NOT_HELD, Status.VERSION_DIFFERS, Status.NOT_YOUR_TURN)
 
 
 class ElectRequest(NamedTuple):
-    """See ELECT in docs/protocol.md."""
+    """The extra arguments of an ELECT operation. See docs/protocol.md."""
 
     revision: int
     size: int
@@ -46,7 +49,10 @@ class ElectRequest(NamedTuple):
 
 
 class ClaimRequest(AcquireRequest):
-    """One claim. If the log refuses it although the name is free, the reply is in ``refused``, and the caller gets None."""
+    """One attempt to claim the lease.
+
+    If the claim is rejected although the lock is free, the result is None and the reply is stored in ``refused``.
+    """
 
     refused: Reply = []  # noqa: RUF012  (replaced, never changed)
 
@@ -79,10 +85,10 @@ class ClaimRequest(AcquireRequest):
 
 
 class ElectionPause:
-    """A pause. It ends early when the client closes, and at an event of the name.
+    """A sleep between polls, which ends early when the client closes or the lease changes.
 
     Args:
-        after: the number of the last event that the caller has seen. None: events do not end the pause.
+        after: the sequence number of the last event that the caller has seen. If None, events do not end the sleep.
     """
 
     waiter: Waiter | None = None
@@ -104,26 +110,26 @@ class ElectionPause:
             return
         self._dispatcher.open_calls[self] = None
         self._timer = self._dispatcher.call_later(self._pause_s, self._end)
-        self._watch_on()
+        self._start_watch()
 
-    def _watch_on(self) -> None:
+    def _start_watch(self) -> None:
         if self._after is not None:
             watch = self._watch = lease_events(self._dispatcher, self._name, self._after, False)
             watch.waiter = self
             watch.begin()
 
     def finish(self, page: Page | None, error: BaseException | None = None) -> bool:
-        """The watch has a page. Without one, only the timer ends the pause."""
+        """Handle a page of events from the watch. If the watch failed, only the timer ends the sleep."""
         self._watch = None
         if self.waiter is None or page is None:
             return False
-        told, self._after = page
-        # The watch reports all names that begin like this one.
+        items, self._after = page
+        # The watch matches by prefix, so it also reports events for other names.
         shown = self._name.decode("ascii")
-        if any(isinstance(each, WatchGap) or each.name == shown for each in told):
+        if any(isinstance(each, WatchGap) or each.name == shown for each in items):
             self._end()
         else:
-            self._watch_on()
+            self._start_watch()
         return True
 
     def give_up(self) -> None:
@@ -149,7 +155,7 @@ class ElectionPause:
 
 
 class ElectedAcquire:
-    """One caller's way to a name. ``choose`` runs the strategy, in the caller's thread or task."""
+    """One call that acquires a lease by election. ``choose`` runs the strategy in the caller's thread or task."""
 
     def __init__(
         self,
@@ -171,18 +177,18 @@ class ElectedAcquire:
         self._spec = spec._replace(wait_ms=0)
         self._node_id = spec.node_id.decode("utf-8", "replace")
         self._until = self._clock() + spec.wait_ms / 1000
-        # All requests share the timeout, which begins when the wait is over.
+        # All requests share one deadline: the wait time plus the timeout.
         self._limit = self._until + timeout_s
-        self._overtaken = 0
-        self._hint_s = LOOK_EVERY_S
+        self._conflicts = 0
+        self._hint_s = POLL_S
         self._grants_in_ms = 0
         self._watch_after: int | None = None
-        # Whether a candidacy of this client keeps the candidate registered, rather than the application itself.
-        self._kept = self._stands()
+        # True if a ``Candidacy`` of this client renews the registration, false if the application does so itself.
+        self._kept = self._is_registered()
 
     def steps(self) -> Steps[Grants]:
         while True:
-            claim = self._claim = self.choose((yield self.look()))
+            claim = self._claim = self.choose((yield self.poll()))
             if claim is not None:
                 leases: Grants = yield claim
                 if leases is not None:
@@ -197,63 +203,65 @@ class ElectedAcquire:
         if self._claim is not None:
             self._claim.give_up()
 
-    def _stands(self) -> bool:
+    def _is_registered(self) -> bool:
         return self._registrations.keeps(self._spec.names[0], self._spec.node_id)
 
-    def look(self) -> VerbRequest:
-        """The request for the candidates."""
+    def poll(self) -> OperationRequest:
+        """Return the request that fetches the candidates."""
         frame = (int(Op.CANDIDATES), self._name.encode("ascii"))
-        operation = Operation(f"acquire {self._name!r}", frame, lambda reply: read_look(self._name, reply))
-        return VerbRequest(self._dispatcher, operation, self._patience_s())
+        operation = Operation(f"acquire {self._name!r}", frame, lambda reply: read_candidate_poll(self._name, reply))
+        return OperationRequest(self._dispatcher, operation, self._remaining_s())
 
-    def _patience_s(self) -> float:
+    def _remaining_s(self) -> float:
         return max(arguments.TIMEOUT_MIN_S, self._limit - self._clock())
 
-    def choose(self, look: Look) -> ClaimRequest | None:
-        """The claim to make now, or None if the node id is not elected."""
-        self._hint_s = LOOK_EVERY_S
-        self._grants_in_ms = round(look.grants_in * 1000)
-        self._watch_after = look.event if look.free_in else None
-        if look.free_in:
-            self._hint_s = min(look.free_in, HELD_LOOK_EVERY_S)
+    def choose(self, poll: CandidatePoll) -> ClaimRequest | None:
+        """Run the strategy and return the claim to send, or None if this candidate cannot claim the lease now."""
+        self._hint_s = POLL_S
+        self._grants_in_ms = round(poll.grants_in * 1000)
+        self._watch_after = poll.event if poll.free_in else None
+        if poll.free_in:
+            self._hint_s = min(poll.free_in, HELD_POLL_S)
             return None
-        if all(info.node_id != self._node_id for info in look.view):
+        if all(info.node_id != self._node_id for info in poll.view):
             self._dispatcher.post(self._registrations.lapsed, self._spec.names[0], self._spec.node_id)
             return None
-        place = place_in(self._strategy, look.view, self._node_id)
+        place = place_in(self._strategy, poll.view, self._node_id)
         if place is None:
             return None
-        claim = ElectRequest(look.view.revision, len(look.view), place, self._claim_ms)
-        return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._patience_s())
+        claim = ElectRequest(poll.view.revision, len(poll.view), place, self._claim_ms)
+        return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._remaining_s())
 
     def refused(self, reply: Reply) -> None:
-        """Handle the reply to a refused claim. Empty: the name is held."""
+        """Handle a rejected claim. An empty ``reply`` means that the lock is held."""
         if not reply or reply[0] != Status.VERSION_DIFFERS:
-            self._overtaken = 0
+            self._conflicts = 0
         if reply and reply[0] == Status.VERSION_DIFFERS:
-            self._overtaken += 1
+            self._conflicts += 1
         elif reply and reply[0] == Status.NOT_YOUR_TURN:
-            self._hint_s = min(replies.number(reply, 1) / 1000, LOOK_EVERY_S)
+            self._hint_s = min(replies.number(reply, 1) / 1000, POLL_S)
 
     def _pause_s(self) -> float | None:
-        """Seconds to wait before the next look. None if the time is over, or if the candidacy was closed, so that the candidate cannot
-        win any more.
+        """Return the seconds to sleep before the next poll, or None to stop.
 
-        Raises Unavailable if the group grants no leases yet.
+        Polling stops when the wait time is over, or when the candidacy was closed and so can no longer win.
+
+        Raises:
+            Unavailable: the wait time is over, and the restored group is not granting leases yet.
         """
-        if self._kept and not self._stands() and not self._dispatcher.closing:
+        if self._kept and not self._is_registered() and not self._dispatcher.closing:
             return None
-        if 0 < self._overtaken <= OVERTAKEN_MAX:
+        if 0 < self._conflicts <= CONFLICT_RETRIES_MAX:
             return 0.0
-        self._overtaken = 0
+        self._conflicts = 0
         left_s = self._until - self._clock()
         if left_s <= 0 and self._grants_in_ms:
             raise replies.refusal([int(Status.NOT_YET), self._grants_in_ms], f"acquire {self._name!r}")
-        # Cluster time has steps of a millisecond: an earlier look would find the same.
+        # Cluster time advances in milliseconds, so polling sooner than that would return the same result.
         return None if left_s <= 0 else min(left_s, max(0.001, self._hint_s))
 
     def pause(self) -> ElectionPause | None:
-        """What to wait for before the next look, or None: see ``_pause_s``."""
+        """Return the sleep before the next poll, or None to stop polling. See ``_pause_s``."""
         pause_s = self._pause_s()
         return (
             None

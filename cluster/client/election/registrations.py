@@ -1,4 +1,4 @@
-"""Registrations of candidates: renewed together, each until nobody in this process needs it any more."""
+"""Renews candidate registrations in batches, for as long as this process uses them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNREGISTER_S: Final = 5.0
 
 
 class RegisterRequest(Request):
-    """Makes a new registration, because the cluster no longer knows the old one."""
+    """Registers a candidate again after the cluster has dropped its registration."""
 
     background = True
 
@@ -70,7 +70,7 @@ class RefreshRequest(Request):
 
 
 class UnregisterRequest(Request):
-    """Ends one registration. It is listed in ``leaving`` while it is under way."""
+    """Removes one registration. The request is listed in ``leaving`` while it is pending."""
 
     background = True
 
@@ -100,7 +100,10 @@ class UnregisterRequest(Request):
 
 
 class CandidateRegistration:
-    """One registration of this process. On the I/O thread. ``users``: how many candidacies need it."""
+    """One candidate registration of this process, used only on the I/O thread.
+
+    ``users`` counts the candidacies that share it.
+    """
 
     def __init__(self, dispatcher: Dispatcher, group: RenewalGroup, name: bytes, encoded: EncodedCandidate) -> None:
         self._dispatcher = dispatcher
@@ -116,12 +119,12 @@ class CandidateRegistration:
         return self.group.ttl_ms
 
     def began(self) -> None:
-        """A ``KeepCandidateRequest`` has registered the candidate."""
+        """Start renewing, now that a ``KeepCandidateRequest`` has registered the candidate."""
         if self._request is None:
             self.group.add(self)
 
     def lapsed(self) -> None:
-        """The registration expired, for example during a long outage. Register again, with all counters at zero."""
+        """Register again after the registration expired, for example in a long outage. Its counters restart at 0."""
         if self.group.remove(self):
             logger.warning("candidate.lapsed name=%s node_id=%s", self.name.decode("ascii"), self.shown)
             self.register()
@@ -136,7 +139,7 @@ class CandidateRegistration:
             logger.warning(
                 "candidate.refused name=%s node_id=%s answer=%s", self.name.decode("ascii"), self.shown, reply
             )
-        # If it was refused, the next renewal reports it missing, and it is registered again.
+        # If the registration was rejected, the next renewal reports it as missing, which triggers another attempt.
         self.group.add(self)
 
     @property
@@ -152,7 +155,7 @@ class CandidateRegistration:
 
 
 class RenewalGroup:
-    """The registrations of one candidate with the same time to live. They are renewed together, every third of that time."""
+    """The registrations of one candidate that share a TTL. They are renewed together, three times per TTL."""
 
     def __init__(self, dispatcher: Dispatcher, node_id: bytes, ttl_ms: int) -> None:
         self._dispatcher = dispatcher
@@ -174,7 +177,7 @@ class RenewalGroup:
             self.arm()
 
     def remove(self, registration: CandidateRegistration) -> bool:
-        """Return whether the registration was in the group."""
+        """Remove a registration, and return whether it was in the group."""
         found = self._registrations.pop(registration, registration) is None
         if not self._registrations:
             for request in self._refreshing:
@@ -184,7 +187,7 @@ class RenewalGroup:
         return found
 
     def arm(self) -> None:
-        """Set the timer. Again, if the clock has jumped."""
+        """Set or reset the renewal timer. This is also called after a clock jump."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -207,7 +210,7 @@ class RenewalGroup:
 
 
 class Registrations(LinkListener):
-    """All registrations of this client, by name and node id. On the I/O thread."""
+    """All candidate registrations of this client, keyed by name and node id. Used on the I/O thread."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
@@ -219,7 +222,10 @@ class Registrations(LinkListener):
         return len(self._all)
 
     def join(self, name: bytes, encoded: EncodedCandidate, ttl_ms: int) -> CandidateRegistration:
-        """Add a user, who is about to register the candidate. A request that ends an earlier registration must not end this one."""
+        """Add a reference to a registration that is about to be sent, creating the registration if needed.
+
+        A pending request to unregister the same candidate is withdrawn, because it would remove the new registration.
+        """
         key = (name, encoded.node_id)
         leaving = self._leaving.pop(key, None)
         if leaving is not None:
@@ -237,23 +243,23 @@ class Registrations(LinkListener):
         return registration
 
     def drop(self, registration: CandidateRegistration) -> None:
-        """Remove a user. The last one ends the registration."""
+        """Remove a reference, and unregister the candidate if it was the last one."""
         registration.users -= 1
         if registration.users == 0 and not registration.ended:
             self._end(registration)
 
     def keeps(self, name: bytes, node_id: bytes) -> bool:
-        """Whether this client keeps the candidate registered. From any thread."""
+        """Return whether this client keeps the candidate registered. Safe to call from any thread."""
         return (name, node_id) in self._all
 
     def lapsed(self, name: bytes, node_id: bytes) -> None:
-        """The cluster does not know a candidate. If this client keeps it, register it again at once."""
+        """Register a candidate again immediately if the cluster has dropped it and this client still needs it."""
         registration = self._all.get((name, node_id))
         if registration is not None:
             registration.lapsed()
 
     def time_jumped(self) -> None:
-        """This process stood still for a while, or its machine slept."""
+        """Reset the timers after this process was paused or its machine was suspended."""
         for group in self._groups.values():
             group.arm()
 
@@ -264,7 +270,7 @@ class Registrations(LinkListener):
         self.end_all()
 
     def end_all(self) -> None:
-        """The client closes."""
+        """Unregister all candidates, because the client is closing."""
         for registration in list(self._all.values()):
             self._end(registration)
 

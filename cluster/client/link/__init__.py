@@ -1,1 +1,1 @@
-"""The way to the raft leader: connections, retries and timeouts."""
+"""The client's connection to the Raft leader, including retries and timeouts."""

@@ -1,7 +1,7 @@
-"""One connection to one node: numbered frames go out, replies and pushes come in.
+"""A client's connection to one node. It sends numbered requests, and receives replies and push messages.
 
-The client reads the clock before it writes a frame. A lease's deadline counts from the time of the frame that the reply names. So that
-time may be too early, which is safe, and never too late.
+The client reads the clock before it writes a frame, and counts a lease's deadline from the send time of the frame that
+the reply refers to. The local deadline can therefore be too early, which is safe, but never too late.
 """
 
 from __future__ import annotations
@@ -21,41 +21,45 @@ from tenure.core.runtime.env import is_closed_loop
 
 SENT_LOG_STEP_S: Final = 0.001
 SENT_LOG_MAX: Final = 4096
-# How much the node may have left to read. A reply to a frame shows that the node has read all frames before it.
+# The limit on bytes that were sent but not yet read by the node. A reply to a frame proves that the node has read all
+# earlier frames.
 UNREAD_MAX_BYTES: Final = 4 << 20
-# A reply that takes longer than this is left to the I/O thread, which watches the connection and the request's time.
+# How long a calling thread waits for its own reply. Slower replies are left to the I/O thread, which monitors the
+# connection and enforces timeouts.
 ASK_WITHIN_MS: Final = 100
-# More requests at once, and longer ones, go through the dispatcher, which limits what the node has left to read.
+# Calling threads send requests directly only up to this count and size. Other requests go through the dispatcher, which
+# applies flow control.
 ASKED_MAX: Final = 1000
 ASKED_MAX_BYTES: Final = 512
-# Requests of callers' own threads have numbers of their own, above all others.
+# Requests sent directly by calling threads are numbered from here, above those of the I/O thread.
 ASKED_FROM: Final = 1 << 40
 _PING = (int(Op.PING),)
 _asked_numbers: Final = itertools.count(ASKED_FROM)
 
 
 def checked_reply(reply: Any) -> list[Any]:
-    """Raises MalformedReplyError unless this is a list that begins with a status."""
+    """Return the reply, or raise MalformedReplyError unless it is a list that starts with a status."""
     if type(reply) is not list or not reply or type(reply[0]) is not int:
-        raise MalformedReplyError("not an answer")
+        raise MalformedReplyError("the reply does not start with a status")
     return reply
 
 
 class ConnectionOwner(Protocol):
     def replied(self, connection: NodeConnection, request: Request, reply: list[Any], base: float) -> None:
-        """``base``: when the frame was sent from which the reply's times count, by the env's clock."""
+        """Handle a reply. Durations in it count from ``base``, the time on ``env.clock`` when a frame was sent."""
 
     def pushed(self, connection: NodeConnection, push: list[Any]) -> None: ...
     def connection_closed(self, connection: NodeConnection, reason: str) -> None: ...
     def chunk_done(self) -> None:
-        """All replies of one read were handed over."""
+        """Called after all replies from one socket read have been delivered."""
 
 
 class SentLog:
-    """When frames were sent, by request number, in bounded memory.
+    """Records the send time of each request number, in bounded memory.
 
-    Invariant: ``at(rid)`` is never later than the time at which ``rid`` was sent. Frames within a millisecond share the time of the
-    first one. When the log is full, its older half keeps every other entry; a dropped entry reads as the one before it.
+    ``at(rid)`` is never later than the time at which ``rid`` was really sent. Frames sent within a millisecond share
+    the time of the first one. When the log is full, every second entry in its older half is dropped, and a dropped
+    entry gets the time of the entry before it.
     """
 
     __slots__ = ("_rids", "_times")
@@ -84,7 +88,10 @@ class SentLog:
 
 
 class NodeConnection:
-    """Takes over an open connection. ``address`` is where the client connected, ``node_id`` the node's own id."""
+    """Wraps an open connection to a node.
+
+    ``address`` is the address that the client connected to, and ``node_id`` is the id that the node reported.
+    """
 
     def __init__(self, env: Env, stream: Connection, welcome: Welcome, address: str, owner: ConnectionOwner) -> None:
         self._env = env
@@ -92,7 +99,7 @@ class NodeConnection:
         self._stream = stream
         self._tail = b""
         self._out: list[bytes] = []
-        # How often the I/O thread came for callers' frames, and that number when it was last woken for them.
+        # The number of flushes done on behalf of calling threads, and its value at the last wake-up request.
         self._flushes, self._woken_after = 0, -1
         self._sent = SentLog()
         self._next_rid = 1
@@ -102,19 +109,22 @@ class NodeConnection:
         self._pings: dict[int, int] = {}
         self.address = address
         self.node_id = welcome.node_id
-        # Who expects a reply soon, and whose reply may take long by design.
+        # Pending requests: ``waiting`` expects prompt replies, and ``_long_polls`` holds the long polls.
         self.waiting: dict[int, Request | None] = {}
-        self._patient: dict[int, Request | None] = {}
+        self._long_polls: dict[int, Request | None] = {}
         self.heard_at = env.clock()
         self.round_trip_s = 0.0
         stream.on_closed = self._on_closed
         stream.on_data = self.received
 
     def ask(self, request: Request, operation: Sequence[Any], epoch: int, now: float, *, wait: bool) -> bytes | None:
-        """Send a request, on its caller's thread if nobody else uses the connection, and maybe ``wait`` for the reply there.
+        """Send a request directly from the calling thread, and read the reply there if ``wait`` is true.
+
+        If another thread is using the socket, the frame is queued for the I/O thread instead.
 
         Returns:
-            The reply's payload. Empty: the I/O thread will read it. None: it is too much, and nothing was sent.
+            The reply's payload, or empty bytes if the I/O thread will read the reply. None means that nothing was sent,
+            because the request is too large or too many are pending.
         """
         waiting = self.waiting
         rid = request.rid = next(_asked_numbers)
@@ -129,8 +139,11 @@ class NodeConnection:
         return payload or b""
 
     def send_soon(self, request: Request, data: bytes) -> None:
-        """Leave a frame to the I/O thread, which writes those of all callers together. It is woken as in ``Dispatcher.post``."""
-        # No signal comes between these two lines, so nobody waits for a frame that is never sent.
+        """Queue a frame for the I/O thread, which writes all queued frames together.
+
+        The thread is woken in the same way as in ``Dispatcher.post``.
+        """
+        # Python runs no signal handler between these two lines, so a registered request is always queued too.
         request.asked_among[request.rid] = request
         self._out.append(data)
         flushes = self._flushes
@@ -140,7 +153,7 @@ class NodeConnection:
             except RuntimeError as error:
                 if not is_closed_loop(error):
                     raise
-                return  # That thread has ended, which the caller finds out by itself.
+                return  # The I/O thread has stopped. The caller detects that separately.
             self._woken_after = flushes
 
     def _flush_for_callers(self) -> None:
@@ -148,7 +161,7 @@ class NodeConnection:
         self.flush()
 
     def send(self, request: Request, operation: Sequence[Any], epoch: int, now: float) -> None:
-        """Queue one request. ``flush`` writes it. ``now`` must be read from the clock before this call."""
+        """Queue a request for the next ``flush``. ``now`` must have been read from the clock before this call."""
         rid = self._next_rid
         self._next_rid = rid + 1
         data = frame(pack((rid, epoch, operation)))
@@ -162,16 +175,16 @@ class NodeConnection:
 
     @property
     def full(self) -> bool:
-        """Whether the node has too much left to read. With even more, it would close the connection."""
+        """Whether the node has too much unread data from this client. Sending more could make it disconnect."""
         return self._sent_bytes - self._read_bytes > UNREAD_MAX_BYTES
 
     @property
     def pinged(self) -> bool:
-        """Whether the answer to a ping is due."""
+        """Whether a ping is waiting for its reply."""
         return bool(self._pings)
 
-    def ask_how_far(self, epoch: int) -> None:
-        """Find out how much the node has read. Its next reply may take long."""
+    def ping_for_progress(self, epoch: int) -> None:
+        """Ping the node to learn how much it has read, because the next regular reply may take a long time."""
         if not self._pings:
             self.ping(epoch)
 
@@ -181,33 +194,34 @@ class NodeConnection:
         self._next_rid = rid + 1
         self._out.append(frame(pack((rid, epoch, _PING))))
         self._pings[rid] = self._sent_bytes
-        # The grant of a waiting acquisition often counts from a ping, so the log keeps the exact time.
+        # Record the exact time, because a lease granted from the wait queue often counts from the last ping.
         self._sent.note(rid, now, exactly=True)
         self.flush()
 
     def flush(self) -> None:
         if self._out:
-            # Callers' threads may append meanwhile.
+            # Calling threads may append frames concurrently.
             frames = self._out[:]
             del self._out[: len(frames)]
             if not self._closed:
                 self._stream.write(b"".join(frames))
 
     def forget(self, request: Request) -> None:
-        """The request's reply is not wanted any more."""
+        """Ignore the reply to this request when it arrives."""
         group = self._group_of(request)
         if group.get(request.rid) is request:
             group[request.rid] = None
 
     def _group_of(self, request: Request) -> dict[int, Request | None]:
-        return self._patient if request.waits else self.waiting
+        return self._long_polls if request.waits else self.waiting
 
     def close(self, reason: str) -> list[Request]:
-        """Stop using this connection at once. Returns the requests that wait for a reply, the oldest first."""
+        """Close the connection immediately, and return the requests still waiting for a reply, oldest first."""
         self._closed = True
         found = []
-        for group in (self.waiting, self._patient):
-            # One by one, since a caller's thread may take its own request out, or add one. ``Dispatcher.take_over`` finds that.
+        for group in (self.waiting, self._long_polls):
+            # Pop one at a time, because a calling thread may concurrently remove or add its own request.
+            # ``Dispatcher.take_over`` handles a request that is added late.
             found += [group.pop(rid, None) for rid in list(group)]
         self.waiting = {}
         requests = [request for request in found if request is not None]
@@ -232,7 +246,7 @@ class NodeConnection:
                 body = start + 4
                 end = body + int.from_bytes(buffer[start:body], "big")
                 if end - body > REPLY_MAX_BYTES:
-                    raise ValueError(f"a frame of {end - body} bytes")
+                    raise ValueError(f"a frame of {end - body} bytes exceeds the size limit")
                 if end > size:
                     break
                 start = end
@@ -248,7 +262,7 @@ class NodeConnection:
     def _take(self, message: Any) -> None:
         """Handle one frame. Raises ValueError if it is malformed."""
         if type(message) is not list or not 2 <= len(message) <= 3 or type(message[0]) is not int:
-            raise ValueError("not a reply")
+            raise ValueError("malformed reply")
         rid, reply = message[0], checked_reply(message[1])
         if rid == 0:
             self._owner.pushed(self, reply)
@@ -256,9 +270,9 @@ class NodeConnection:
         if rid in self._pings:
             self._answered_ping(rid)
             return
-        group = self.waiting if rid in self.waiting else self._patient
+        group = self.waiting if rid in self.waiting else self._long_polls
         if rid not in group:
-            raise ValueError(f"a reply to request {rid}, which waits for none")
+            raise ValueError(f"unexpected reply to request {rid}, which is not pending")
         request = group.pop(rid)
         if request is not None:
             self._read_bytes = max(self._read_bytes, request.sent_bytes)
@@ -268,22 +282,27 @@ class NodeConnection:
             self._owner.replied(self, request, reply, base)
 
     def _answered_ping(self, rid: int) -> None:
-        """Nodes answer pings at once and in order. A missing answer means that replies get lost on the way, and a grant may be among
-        them. Then the client leaves this connection and repeats its requests on another one.
+        """Handle the reply to a ping, and raise ValueError if an earlier ping got no reply.
+
+        Nodes reply to pings immediately and in order, so a gap means that replies are being lost, possibly including a
+        grant. The client then drops this connection and retries its requests on another one.
         """
         if rid != next(iter(self._pings)):
-            raise ValueError("replies were lost on the way")
+            raise ValueError("replies were lost in transit")
         self._read_bytes = max(self._read_bytes, self._pings.pop(rid))
         sent_at = self._sent.at(rid)
         if sent_at is not None:
             self.round_trip_s = self.heard_at - sent_at
 
     def _heard(self, heard: Any, rid: int, own: float) -> float:
-        """When the frame was sent that the reply names. Never before the request itself, which the node read earlier."""
+        """Return the send time of frame ``heard``, the last frame that the node had read when it replied.
+
+        The result is never earlier than ``own``, the send time of the request itself.
+        """
         if type(heard) is int and heard >= ASKED_FROM:
-            # A request of a caller's thread, whose time is not in the log.
+            # The frame was sent directly by a calling thread, so its send time was not recorded.
             return own
         if type(heard) is not int or not rid <= heard < self._next_rid:
-            raise ValueError("a reply heard a frame that was not sent after its request")
+            raise ValueError("a reply refers to a frame that was not sent after its request")
         found = self._sent.at(heard) if heard != rid else None
         return own if found is None else max(own, found)

@@ -1,4 +1,4 @@
-"""How a client connects to nodes."""
+"""Opens a client's connections to nodes, and parses endpoint lists."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ ENDPOINTS_MAX: Final = 64
 
 
 class Connector(Protocol):
-    """Connects to nodes. Besides ``endpoints`` it must reach the addresses that nodes name as the raft leader's."""
+    """Connects to nodes. It must be able to reach ``endpoints`` and any leader address that a node reports."""
 
     @property
     def endpoints(self) -> list[str]: ...
 
     async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
-        """Connect, with the handshake. Raises OSError, TimeoutError, CoordinationError."""
+        """Connect and perform the handshake. Raises OSError, TimeoutError or CoordinationError."""
 
 
 class TcpConnector:
-    """Connects over sockets, TCP or Unix."""
+    """Connects over TCP or Unix sockets."""
 
     def __init__(
         self, endpoints: list[str], secrets: Secrets, timeout_s: float = DIAL_TIMEOUT_S, tls: Credentials | None = None
@@ -43,10 +43,12 @@ class TcpConnector:
 
 
 def parse_endpoints(endpoints: object) -> list[str]:
-    """Parse ``"host:port,host:port"``, ``"unix:/path"``, or a sequence of such. Returns each address once, in its canonical form.
+    """Parse ``"host:port,host:port"``, ``"unix:/path"``, or a sequence of addresses.
+
+    Returns the addresses in canonical form, without duplicates.
 
     Raises:
-        UsageError: no address, too many, or one that is malformed.
+        UsageError: there are no addresses or too many, or an address is malformed.
     """
     if isinstance(endpoints, str):
         texts: list[object] = [text for text in endpoints.split(",") if text.strip()]
@@ -54,19 +56,19 @@ def parse_endpoints(endpoints: object) -> list[str]:
         texts = list(endpoints)
     else:
         raise UsageError(
-            f"endpoints must be text or a sequence of texts, not {type(endpoints).__name__}",
+            f"endpoints must be a string or a sequence of strings, not {type(endpoints).__name__}",
             "for example 127.0.0.1:7101",
         )
     found: dict[str, None] = {}
     for text in texts:
         if not isinstance(text, (str, Address)):
-            raise UsageError(f"an endpoint must be text, not {type(text).__name__}", "for example 127.0.0.1:7101")
+            raise UsageError(f"an endpoint must be a string, not {type(text).__name__}", "for example 127.0.0.1:7101")
         address = Address.parse(str(text), what="endpoint")
         if not address.is_unix and address.port == 0:
-            raise UsageError(f"endpoint {address}: port 0 cannot be connected to", "give the node's port")
+            raise UsageError(f"endpoint {address}: cannot connect to port 0", "use the port that the node listens on")
         found[str(address)] = None
     if not 1 <= len(found) <= ENDPOINTS_MAX:
         raise UsageError(
-            f"endpoints names {len(found)} addresses", f"give 1 to {ENDPOINTS_MAX}, as host:port,host:port"
+            f"endpoints contains {len(found)} addresses", f"pass 1 to {ENDPOINTS_MAX} addresses, as host:port,host:port"
         )
     return list(found)

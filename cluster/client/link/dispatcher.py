@@ -1,9 +1,10 @@
-"""Sends requests and repeats them until they are answered or their time is over.
+"""Sends requests, and retries them until they get a final reply or time out.
 
-A caller's thread may ``ask`` by itself. Everything else runs on the I/O thread.
+A calling thread may send its own request directly with ``ask``. Everything else runs on the I/O thread.
 
-A request has at most one frame in flight. If a frame gets no reply, nobody knows whether it was applied, so the dispatcher sends the same
-request again: its ids make it idempotent. The cluster never applies a frame from a lost connection after one from a newer connection.
+Each request has at most one frame in flight. When a frame gets no reply, the client cannot tell whether it was applied,
+so the dispatcher sends the request again. That is safe because the ids in a request make it idempotent, and because the
+cluster never applies a frame from a lost connection after one from a newer connection.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.leader_link import LeaderLink, LinkOwner
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.link.timeouts import Deadlines
-from tenure.cluster.client.replies import ASK_AGAIN, MalformedReplyError, Reply, Trouble
+from tenure.cluster.client.replies import RETRYABLE, FailureInfo, MalformedReplyError, Reply
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
@@ -27,45 +28,45 @@ from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime.call_loop import Call, CallLoop, LoopListener
-from tenure.core.runtime.waiters import Waiter, look_for_closed_loops
+from tenure.core.runtime.waiters import Waiter, reap_closed_loops
 
 logger = logging.getLogger(__name__)
 
-# More requests in flight gain nothing: their replies would queue up at the node.
+# A higher limit would not increase throughput, because the replies would only queue up on the node.
 IN_FLIGHT_MAX: Final = 16_384
 PAUSE_FIRST_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.2
-# By how much a failover may lengthen a lease, plus the time that the last frames travel.
+# Extra time after which a lease has certainly expired. It covers a short failover and frames in transit.
 EXPIRY_SLACK_S: Final = 5.0
-# A caller's own thread carries out no request with a shorter timeout, since nothing there watches the time.
+# Requests with a shorter timeout always go through the I/O thread, because a direct send does not enforce timeouts.
 ASK_TIMEOUT_MIN_S: Final = 1.0
 
 
 class LinkListener(LoopListener):
-    """A part of the client that reacts to its connection. Called on the I/O thread."""
+    """A client component that receives connection events. Its methods are called on the I/O thread."""
 
     def pushed(self, push: list[Any]) -> None:
-        """The node sent a message that answers no request."""
+        """Called when the node sends a push message, which is not a reply to any request."""
 
     def linked(self, cluster_id: bytes) -> None:
-        """There is a connection to a node. The id is empty if the cluster has none yet."""
+        """Called when the client has connected to a node. The id is empty if the cluster has none yet."""
 
     def cluster_changed(self) -> None:
-        """The nodes now serve another cluster. Nothing of the old one is left."""
+        """Called when the nodes belong to a different cluster than before, so all earlier state is gone."""
 
     def stopped(self) -> None:
-        """Nothing is sent any more."""
+        """Called when the client has stopped and will send no more requests."""
 
 
 class Dispatcher(CallLoop, LinkOwner):
-    """The requests of one client.
+    """Queues, sends and retries the requests of one client.
 
     Attributes:
-        link: the way to the raft leader.
-        held: the leases that this client holds. While it holds one, it looks for the raft leader.
-        newest_number: the largest token or version that this client has seen.
-        on_dial_failed: called after each failed attempt to connect.
-        pings_when_idle: whether it watches a working connection while it only holds leases.
+        link: the connection to the Raft leader.
+        held: the leases that this client holds. While there are any, the client stays connected to the Raft leader.
+        newest_number: the highest token or record version that this client has seen.
+        on_dial_failed: called after each failed connection attempt.
+        pings_when_idle: whether to keep pinging a healthy connection while leases are held but no request is pending.
     """
 
     listeners: Sequence[LinkListener]
@@ -73,12 +74,12 @@ class Dispatcher(CallLoop, LinkOwner):
 
     def __init__(self, env: Env, connector: Connector, hello: Hello) -> None:
         super().__init__(env)
-        # What callers' threads have sent, and the I/O thread does not watch yet.
+        # Requests that calling threads sent directly, and that the I/O thread does not track yet.
         self._asked: dict[Request, None] = {}
-        # The requests that callers' threads are working on at this moment.
+        # Requests whose calling thread is currently inside ``ask``.
         self._asking: dict[Request, None] = {}
-        # If this process dies, its leases are found by it.
-        self._own_half = hello.incarnation[:CLIENT_KEY_BYTES]
+        # The prefix of this client's acquisition ids. The Raft leader uses it to find the leases of a dead client.
+        self._id_prefix = hello.incarnation[:CLIENT_KEY_BYTES]
         self._ready: deque[Request] = deque()
         self._ready_anywhere: deque[Request] = deque()
         self._deadlines = Deadlines(env, self._overdue)
@@ -97,25 +98,25 @@ class Dispatcher(CallLoop, LinkOwner):
         if waiter is None or not isinstance(call, Request) or not call.ask():
             super().start(call, waiter)
 
-    def ensure_beat(self) -> None:
-        """Wakes the I/O thread only if no beat is due."""
+    def schedule_catch_up(self) -> None:
+        """Wake the I/O thread, unless its periodic timer is already running."""
         if not self.link.awake:
-            super().ensure_beat()
+            super().schedule_catch_up()
 
-    def stood_still_s(self) -> float:
-        return self.link.stood_still_s()
+    def paused_s(self) -> float:
+        return self.link.paused_s()
 
     def error(self) -> str:
         return self.link.error()
 
     def ask(self, request: Request, deadline: float) -> bool:
-        """Send a request on its caller's thread. Returns False if the I/O thread has to begin it.
+        """Send a request directly from the calling thread. Returns False if the I/O thread must send it instead.
 
-        If nobody else waits for a reply, a blocked caller reads it itself. The I/O thread takes the request over if anything but a quick
-        and expected reply comes.
+        If no other request is waiting for a reply, a blocking caller also reads the reply itself. The I/O thread takes
+        over when the reply is slow or unexpected.
         """
         try:
-            # Before the check of ``closing``, so a shutdown either sees this request or prevents it.
+            # Register before checking ``closing``, so that a shutdown either sees this request or prevents it.
             self._asking[request] = None
             asked = self._ask(request, deadline)
         finally:
@@ -128,7 +129,8 @@ class Dispatcher(CallLoop, LinkOwner):
         if connection is None or self.closing or not link.awake or self._busy:
             return False
         if self._inbox or self._pump_scheduled or self._ready:
-            # What callers left to the I/O thread before goes first: it may free the very name that this request wants.
+            # Do not overtake work that is already queued for the I/O thread, because it may release the same lock that
+            # this request acquires.
             return False
         now = self.clock()
         request.deadline = deadline
@@ -148,15 +150,19 @@ class Dispatcher(CallLoop, LinkOwner):
         return True
 
     def _ensure_watched(self, request: Request) -> None:
-        """A caller's thread leaves its request to the I/O thread, which may have ended meanwhile."""
+        """Leave a directly sent request to the I/O thread, or fail it if that thread has stopped in the meantime."""
         if not self.stopped:
-            self.ensure_beat()
+            self.schedule_catch_up()
         elif request.state is RequestState.ASKED:
             request.unknown = True
             request.on_stopped()
 
     def _answered(self, connection: NodeConnection, request: Request, payload: bytes) -> None:
-        """A caller's own thread has read its reply. What a signal handler raises here must reach the caller, whatever its type."""
+        """Handle a reply that the calling thread has read itself.
+
+        Only MalformedReplyError is caught, because any exception that a signal handler raises here must reach the
+        caller.
+        """
         try:
             message = decode(payload)
             if message is None or not request.settles(reply := checked_reply(message[1])):
@@ -176,7 +182,7 @@ class Dispatcher(CallLoop, LinkOwner):
             self.replied(connection, request, reply, request.sent_at)
 
     def catch_up(self) -> None:
-        """Take care of what callers' threads have begun, and what is not over yet."""
+        """Take over the pending requests that calling threads sent directly."""
         for request in list(self._asked):
             self._asked.pop(request, None)
             self.take_over(request)
@@ -184,12 +190,12 @@ class Dispatcher(CallLoop, LinkOwner):
         self.pump()
 
     def take_over(self, request: Request) -> None:
-        """Go on with a request that its caller's thread has sent and not settled. Does nothing with any other."""
+        """Start tracking a pending request that its calling thread sent directly. Other requests are ignored."""
         if request.state is not RequestState.ASKED:
             return
         connection = self.link.connection
         if request.asked_among.get(request.rid) is not request:
-            # The reply came, and its caller was interrupted before it could read it.
+            # The reply arrived, but the caller was interrupted before it could process it.
             request.state = RequestState.DONE
             request.unknown = request.changes
         elif self.stopped:
@@ -197,7 +203,7 @@ class Dispatcher(CallLoop, LinkOwner):
         elif connection is not None and connection.waiting is request.asked_among:
             self._count(request)
         else:
-            # The connection was being closed as the request went out.
+            # The connection was being closed while the request was sent.
             self.link_lost([request], "")
 
     def _count(self, request: Request) -> None:
@@ -208,25 +214,28 @@ class Dispatcher(CallLoop, LinkOwner):
         request.taken_over()
 
     def _drain(self) -> None:
-        # One ``pump`` after all of them is enough.
+        # Call ``pump`` once for the whole inbox instead of scheduling it for each request.
         self._pump_scheduled = True
         super()._drain()
         self.pump()
 
-    def _broke(self, owner: object) -> None:
+    def _on_internal_error(self, owner: object) -> None:
         if isinstance(owner, Request):
             self.withdraw(owner)
             owner.on_malformed()
 
     def new_id(self, *, anonymous: bool = False) -> bytes:
-        """Return 16 bytes that nobody else has or can predict. Half of them name this client, unless ``anonymous``. From any thread."""
-        own = b"" if anonymous else self._own_half
+        """Return a unique, unpredictable 16-byte id. Safe to call from any thread.
+
+        The first half identifies this client, unless ``anonymous`` is true.
+        """
+        own = b"" if anonymous else self._id_prefix
         return own + self._env.entropy(ID_BYTES - len(own))
 
     # On the I/O thread.
 
     def expiry(self, lease_ms: int) -> float:
-        """When a lease that is granted or extended now has certainly ended in the cluster, even after a short failover."""
+        """Return the time by which a lease granted or extended now will have expired, allowing for a short failover."""
         return self.clock() + lease_ms / 1000 * (1 + CLOCK_DRIFT) + EXPIRY_SLACK_S
 
     @property
@@ -235,18 +244,18 @@ class Dispatcher(CallLoop, LinkOwner):
 
     @property
     def callers_busy(self) -> bool:
-        # In this order, because a caller's thread posts the rest of its work before it leaves ``ask``.
+        # The order matters: a calling thread posts its remaining work to the inbox before it leaves ``ask``.
         return bool(self._asking or self._inbox)
 
     @property
     def live(self) -> int:
-        """The number of requests that are not settled."""
+        """The number of pending requests."""
         connection = self.link.connection
         waiting = [] if connection is None else list(connection.waiting.values())
         return self._live + sum(request is not None and request.state is RequestState.ASKED for request in waiting)
 
     def submit(self, request: Request, deadline: float) -> None:
-        """Send a request, and repeat it until ``deadline`` on the client's clock. A settled request may be submitted again."""
+        """Send a request, and retry until ``deadline`` on the client's clock. A finished request may be resubmitted."""
         if self.stopped:
             request.on_stopped()
             return
@@ -259,7 +268,7 @@ class Dispatcher(CallLoop, LinkOwner):
             self.link.hurry()
 
     def withdraw(self, request: Request) -> None:
-        """Give a request up. If a frame of it is in flight, its reply is ignored."""
+        """Stop retrying a request. If it is in flight, its reply will be ignored."""
         if request.state in (RequestState.NEW, RequestState.DONE):
             return
         if request.state is RequestState.SENT:
@@ -268,24 +277,25 @@ class Dispatcher(CallLoop, LinkOwner):
                 self.link.connection.forget(request)
         self._settle(request)
         if len(self._ready) + len(self._ready_anywhere) > 2 * self._live:
-            # Most of these requests are settled, and without a connection nobody else removes them.
+            # Most queued requests are already finished. Purge them here, because the queues are not drained while there
+            # is no connection.
             for queue in (self._ready, self._ready_anywhere):
                 ready = [request for request in queue if request.state is RequestState.READY]
                 queue.clear()
                 queue.extend(ready)
 
     def extend(self, request: Request, deadline: float) -> None:
-        """Move the deadline of a request that is under way."""
+        """Change the deadline of a pending request."""
         request.deadline = deadline
         self._deadlines.set(request, deadline)
 
     def submit_background(self, request: Request, deadline: float) -> None:
-        """Submit a request that nobody waits for. After the end it is dropped."""
+        """Submit a request that no caller waits for. It is silently dropped if the client has stopped."""
         if not self.stopped:
             self.submit(request, deadline)
 
     def stop(self) -> None:
-        """Stop for good. Every request that is not settled ends."""
+        """Stop permanently, and end all pending requests."""
         self.stopped = self.closing = True
         for request in self.link.close():
             if request.state is RequestState.ASKED:
@@ -318,8 +328,8 @@ class Dispatcher(CallLoop, LinkOwner):
             request.timer = None
 
     def pump(self) -> None:
-        """Send all requests that are ready and have a connection, in order."""
-        # Set until all are sent: one that has just left its queue must not be overtaken in ``ask``.
+        """Send the queued requests in order, as far as the connection and flow control allow."""
+        # Keep the flag set while sending, so that ``ask`` cannot overtake a request that has just left its queue.
         self._pump_scheduled = True
         link = self.link
         connection = link.connection
@@ -333,8 +343,8 @@ class Dispatcher(CallLoop, LinkOwner):
                 while queue and (queue[0].urgent or not (self._busy or connection.full)):
                     self._send(connection, queue.popleft(), now)
             if queue and connection.full:
-                # The node may hold only waits, whose replies take long.
-                connection.ask_how_far(link.epoch)
+                # All pending requests may be long polls, in which case no reply would free up the connection soon.
+                connection.ping_for_progress(link.epoch)
             connection.flush()
         self._pump_scheduled = False
         if not link.awake and self.needs_link():
@@ -367,7 +377,7 @@ class Dispatcher(CallLoop, LinkOwner):
             self.on_dial_failed()
 
     def beat(self) -> None:
-        look_for_closed_loops()
+        reap_closed_loops()
         self._env.call_soon(self.catch_up)
 
     def needs_link(self) -> bool:
@@ -405,12 +415,12 @@ class Dispatcher(CallLoop, LinkOwner):
             self._count(request)
         self._in_flight -= not request.waits
         status = reply[0]
-        if status in ASK_AGAIN:
+        if status in RETRYABLE:
             try:
                 self._unsettled(connection, request, reply)
             except (ValueError, IndexError, TypeError):
                 self._retry(request, pause=True)
-                self.link.leave(connection, "protocol error: not an answer of this protocol")
+                self.link.leave(connection, "protocol error: malformed reply")
             return
         self._settle(request)
         self._read(request, reply, base)
@@ -422,20 +432,20 @@ class Dispatcher(CallLoop, LinkOwner):
             request.on_malformed()
 
     def _unsettled(self, connection: NodeConnection, request: Request, reply: Reply) -> None:
-        """Handle a reply that means: not here, not now, or not sure."""
+        """Retry a request after a reply that is not final, such as a redirect, an overload or an unknown outcome."""
         status = reply[0]
         if status == Status.STALE_EPOCH:
             request.reached = ""
             moved = self.link.epoch != reply[1]
             self.link.epoch = int(reply[1])
-            # The first retry is immediate. A node that refuses the very epoch it names gets the next ones more slowly.
+            # Retry immediately with the new epoch. Back off if the node rejected the same epoch that it reports.
             self._retry(request, first=moved, pause=not moved)
         elif status == Status.NOT_LEADER:
             self.link.not_leader(connection, str(reply[1]))
             self._retry(request, pause=self.link.leading)
         elif status == Status.CLOSING:
             self._retry(request)
-            self.link.leave(connection, "the node stops")
+            self.link.leave(connection, "the node is stopping")
         elif status == Status.OVERLOADED:
             request.reached = str(reply[1])
             self._retry(request, pause=True)
@@ -449,13 +459,13 @@ class Dispatcher(CallLoop, LinkOwner):
         if not request.wants_retry():
             self._settle(request)
         elif pause:
-            request.state = RequestState.RESTING
+            request.state = RequestState.BACKING_OFF
             longest = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2 ** min(request.tries, 10))
-            request.timer = self._env.call_later(self._env.random.uniform(0.0, longest), self._rested, request)
+            request.timer = self._env.call_later(self._env.random.uniform(0.0, longest), self._backoff_over, request)
         else:
             self._queue(request, first=first)
 
-    def _rested(self, request: Request) -> None:
+    def _backoff_over(self, request: Request) -> None:
         request.timer = None
         self._queue(request)
 
@@ -467,8 +477,11 @@ class Dispatcher(CallLoop, LinkOwner):
         elif request.state is not RequestState.DONE:
             self.withdraw(request)
 
-    def trouble_of(self, request: Request) -> Trouble:
-        """Why a request got no answer. A limit counts only while the raft leader that refused it still leads."""
+    def failure_of(self, request: Request) -> FailureInfo:
+        """Return why a request got no final reply.
+
+        A rejection because of a limit is reported only while the client is still connected to a Raft leader.
+        """
         if request.reached and self.link.leading:
-            return Trouble(f"the node refused it: {request.reached} is reached", reached=request.reached)
-        return self.link.trouble()
+            return FailureInfo(f"the node rejected the request: {request.reached} is reached", reached=request.reached)
+        return self.link.failure_info()

@@ -1,7 +1,8 @@
-"""The connection to the raft leader: find it, follow it, and notice when it is silent.
+"""Finds the Raft leader, follows leader changes, and detects an unresponsive leader.
 
-The client uses at most one connection. While no leader is known, it stays connected to any one node, the *scout*, which reports the
-new leader at once. A raft leader that falls silent keeps its connection until another node leads: it may only be busy.
+The client uses at most one connection. While no leader is known, it stays connected to an arbitrary node, called the
+*scout*, which announces the new leader as soon as one is elected. The connection to an unresponsive leader is kept for
+a while, unless another node has become the leader, because the old one may just be busy.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from tenure.cluster.client.link.connection import NodeConnection
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.leader_search import LeaderSearch
 from tenure.cluster.client.link.request import Request
-from tenure.cluster.client.replies import Trouble
+from tenure.cluster.client.replies import FailureInfo
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.protocol.limits import MEMBERS_MAX
@@ -23,57 +24,58 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-# The raft leader passes over a waiting client that is silent for WAITER_UNHEARD_S. This leaves some time to spare.
+# The Raft leader skips a waiting client after WAITER_UNHEARD_S without a message, so ping well within that time.
 PING_EVERY_S: Final = 0.9
 BEATS_PER_PING: Final = 3
-# If a reply is overdue by this much, or by some round trips to a distant node, the client asks other nodes whether they lead.
+# The client starts to look for another leader when a reply is overdue by this many seconds or by this many round trips,
+# whichever is longer.
 SILENT_S: Final = 0.25
 SILENT_ROUND_TRIPS: Final = 3
-UNHEARD_S: Final = 3.0
+RESPONSE_TIMEOUT_S: Final = 3.0
 LATE_S: Final = 0.5
 LOST_SPREAD_S: Final = 0.05
 ADOPT_AFTER_S: Final = 5.0
-# Longer than any election, so people should know.
+# Log a warning after this long without a leader. No normal election takes that long.
 LEADERLESS_S: Final = 12.0
-# A request that changes nothing, on any node and at any time: it cancels an acquisition that does not exist.
+# A no-op that checks whether a node is the leader. It cancels an acquisition that does not exist.
 _PROBE: Final = (int(Op.CANCEL), bytes(16))
 
 
 class LinkOwner(Protocol):
     def needs_link(self) -> bool:
-        """Whether a request waits for its reply, or a lease is held."""
+        """Return whether a request is pending or a lease is held."""
 
     def expects_answer(self) -> bool:
-        """Whether a request is in flight that nodes answer at once."""
+        """Return whether a request is in flight that should get a prompt reply."""
 
     def link_ready(self) -> None:
-        """There is a new connection, or its node now leads."""
+        """Called when there is a new connection, or when the connected node has become the leader."""
 
     def link_lost(self, requests: list[Request], reason: str) -> None:
-        """The connection on which these requests were sent brings no more replies."""
+        """Called with the requests that were in flight on a connection that has been lost."""
 
     def replied(self, connection: NodeConnection, request: Request, reply: list[Any], base: float) -> None: ...
     def pushed(self, push: list[Any]) -> None: ...
     def chunk_done(self) -> None: ...
     def time_jumped(self) -> None:
-        """This process stood still for a while."""
+        """Called when this process resumes after it was paused."""
 
     def cluster_changed(self) -> None:
-        """The nodes now serve another cluster. Nothing of the old one is left."""
+        """Called when the nodes belong to a different cluster than before, so all earlier state is gone."""
 
     def dial_failed(self) -> None: ...
     def beat(self) -> None:
-        """Called a few times a second, while the link is needed."""
+        """Called a few times per second while the connection is needed."""
 
 
 class LeaderLink:
-    """One client's connection to the raft leader.
+    """One client's connection to the Raft leader.
 
     Attributes:
-        connection: the connection in use, if there is one.
-        leading: the node at its other end leads.
-        epoch: the newest epoch that the client knows.
-        cluster_id: of the nodes; empty while it is unknown.
+        connection: the current connection, or None.
+        leading: whether the connected node is the Raft leader.
+        epoch: the latest epoch that the client has seen.
+        cluster_id: the id of the cluster, or empty while it is unknown.
     """
 
     def __init__(self, env: Env, connector: Connector, hello: Hello, owner: LinkOwner) -> None:
@@ -86,13 +88,13 @@ class LeaderLink:
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._search_timer: Timer | None = None
         self._pulse_timer: Timer | None = None
-        # Infinite while there is no pulse.
+        # Infinite while the periodic timer is stopped.
         self._pulse_due = float("inf")
         self._beats = 0
-        # When the connection last worked: a message came, or none was due.
-        self._fine_at = 0.0
+        # The last time at which the connection was healthy: a message had arrived, or none was expected.
+        self._healthy_at = 0.0
         self._silent = False
-        # When there last was a raft leader while the client needed one, and whether the log already says that it is missing.
+        # The last time at which a leader was known or not needed, and whether its absence has been logged.
         self._led_at = 0.0
         self._leaderless = False
         self.cluster_id = b""
@@ -107,55 +109,61 @@ class LeaderLink:
     # Called by the owner.
 
     def want(self) -> None:
-        """The link is needed: look for the raft leader, and watch the connection."""
+        """Start searching for the Raft leader and monitoring the connection, unless that is already happening."""
         if self._closed:
             return
         if not self.leading and self._search_timer is None:
-            self._look()
+            self._search_step()
         if self._pulse_timer is None:
-            self._fine_at = self._led_at = self._env.clock()
+            self._healthy_at = self._led_at = self._env.clock()
             self._arm_pulse()
 
     def hurry(self) -> None:
-        """There is a new caller, and no leader is known."""
+        """Shorten the search's backoff, because a new call has started while no leader is known."""
         if self._search.hurry(self._env.clock()):
-            self._look_soon()
+            self._search_now()
 
-    def search_anew(self) -> None:
-        """A process has just died. If no leader is known, try every address without a pause: the first one may be that of the dead."""
+    def restart_search(self) -> None:
+        """Restart the search after a process has died, if no leader is known.
+
+        Every address is tried without backoff, because the first one may belong to the dead process.
+        """
         if not self.leading:
             self._search.begin(self._env.clock())
-            self._look_soon()
+            self._search_now()
 
-    def trouble(self) -> Trouble:
-        """Why no reply comes, for error messages."""
-        return self._search.trouble(self.connection.address if self.connection is not None else "", self.leading)
+    def failure_info(self) -> FailureInfo:
+        """Return why requests get no reply, for use in error messages."""
+        return self._search.failure_info(self.connection.address if self.connection is not None else "", self.leading)
 
     def error(self) -> str:
-        """What is wrong with the connection, or empty. Any thread may call this."""
-        return "" if self.leading and not self._silent else self.trouble().text
+        """Describe the connection problem, or return an empty string. Safe to call from any thread."""
+        return "" if self.leading and not self._silent else self.failure_info().text
 
-    def stood_still_s(self) -> float:
-        """For how many seconds this process has stood still, as far as its timers show. 0.0 if it runs. Any thread may call this."""
+    def paused_s(self) -> float:
+        """Return how many seconds this process has been paused, judging by its overdue timer.
+
+        Returns 0.0 if the process is running normally. Safe to call from any thread.
+        """
         late_s = self._env.clock() - self._pulse_due
         return late_s if late_s > LATE_S else 0.0
 
     def not_leader(self, connection: NodeConnection, leader: str) -> None:
-        """The node of ``connection`` does not lead. ``leader``: the node id that it names, or empty."""
+        """Handle a NOT_LEADER reply. ``leader`` is the node id that the reply redirects to, or empty."""
         if connection is not self.connection:
             return
         self._deposed(leader)
         self.want()
 
     def leave(self, connection: NodeConnection, reason: str) -> None:
-        """Stop using this connection."""
+        """Drop this connection and search for the leader again."""
         if connection is self.connection:
-            self._leads_no_more()
+            self._leader_lost()
             self._drop(reason)
             self.want()
 
     def close(self) -> list[Request]:
-        """Close for good. Returns the requests that get no reply."""
+        """Close permanently, and return the requests that will get no reply."""
         self._closed = True
         for task in list(self._dials.values()):
             task.cancel()
@@ -166,11 +174,11 @@ class LeaderLink:
             self._pulse_timer = None
         connection, self.connection = self.connection, None
         self.leading = False
-        return self._requests(connection.close("the client closes")) if connection is not None else []
+        return self._requests(connection.close("the client is closing")) if connection is not None else []
 
     @property
     def awake(self) -> bool:
-        """Whether ``want`` would do nothing."""
+        """Whether the leader is connected and the periodic timer is running, so that ``want`` has nothing to do."""
         return self.leading and self._pulse_timer is not None
 
     # Called by the connection.
@@ -197,7 +205,7 @@ class LeaderLink:
             self._owner.pushed(push)
             return
         if len(push) < 3 or type(push[1]) is not int or not isinstance(push[2], str):
-            self.connection_closed(connection, "protocol error: not a push of this protocol")
+            self.connection_closed(connection, "protocol error: malformed push message")
             return
         epoch, leader = push[1], push[2]
         if leader == connection.node_id and epoch > 0:
@@ -205,18 +213,18 @@ class LeaderLink:
             return
         self._deposed(leader)
 
-    def _leads_no_more(self) -> None:
-        """The outage begins now, so the search begins with short pauses."""
+    def _leader_lost(self) -> None:
+        """Mark the leader as lost, and reset the search's backoff because the outage starts now."""
         if self.leading and self.connection is not None:
             self._search.begin(self._env.clock(), self.connection.address)
         self.leading = False
 
     def _deposed(self, leader: str) -> None:
-        """The connected node does not lead. ``leader``: the node id that it names, or empty."""
-        self._leads_no_more()
+        """Resume the search because the connected node is not the leader. ``leader`` is its hint, or empty."""
+        self._leader_lost()
         own = self.connection is not None and leader == self.connection.node_id
         self._search.named("" if own else leader, self._env.clock())
-        self._look_soon()
+        self._search_now()
 
     def connection_closed(self, connection: NodeConnection, reason: str) -> None:
         if connection is not self.connection:
@@ -228,9 +236,12 @@ class LeaderLink:
         self._search.begin(now, connection.address)
         self._drop(reason)
         if self._owner.needs_link() and not self._closed:
-            # All clients lose the node at the same moment, so they come back at random times. An election takes longer than this pause.
+            # Add jitter, because all clients lose the node at the same moment. This does not delay recovery, since an
+            # election takes longer.
             self._stop_search()
-            self._search_timer = self._env.call_later(self._env.random.uniform(0.0, LOST_SPREAD_S), self._look_again)
+            self._search_timer = self._env.call_later(
+                self._env.random.uniform(0.0, LOST_SPREAD_S), self._on_search_timer
+            )
             self.want()
 
     def _drop(self, reason: str) -> None:
@@ -242,19 +253,20 @@ class LeaderLink:
     def _requests(self, requests: list[Request]) -> list[Request]:
         return [request for request in requests if request is not self._probe]
 
-    # Looking for the raft leader.
+    # Searching for the Raft leader.
 
-    def _look_again(self) -> None:
+    def _on_search_timer(self) -> None:
         self._search_timer = None
         if self.connection is not None and not self.leading and self._probed is not self.connection:
-            # Only here, after a pause. After every piece of news, a node that knows no leader would be asked without end.
+            # Probe only when the timer fires. Probing after every reply would loop forever on a node that knows no
+            # leader.
             self._probed = self.connection
             self.connection.send(self._probe, _PROBE, self.epoch, self._env.clock())
             self.connection.flush()
-        self._look()
+        self._search_step()
 
-    def _look(self) -> None:
-        """Connect to the next address if its time has come, and look again when the next one is due. ``LeaderSearch`` decides."""
+    def _search_step(self) -> None:
+        """Connect to the next address if ``LeaderSearch`` says it is due, and schedule the following attempt."""
         if (self.leading and not self._silent) or not self._owner.needs_link() or self._closed:
             return
         now = self._env.clock()
@@ -262,12 +274,12 @@ class LeaderLink:
         if address:
             self._dials[address] = self._env.spawn(self._dial(address), f"tenure-dial {address}")
         if self._search_timer is None:
-            self._search_timer = self._env.call_later(self._search.wait_s(now), self._look_again)
+            self._search_timer = self._env.call_later(self._search.wait_s(now), self._on_search_timer)
 
-    def _look_soon(self) -> None:
-        """There is news, so do not wait for the timer."""
+    def _search_now(self) -> None:
+        """Continue the search immediately instead of waiting for the timer."""
         self._stop_search()
-        self._look()
+        self._search_step()
 
     def _stop_search(self) -> None:
         if self._search_timer is not None:
@@ -298,7 +310,7 @@ class LeaderLink:
         self._search.failed(
             address, text, kind, self._env.clock(), scouting=self.connection is not None and not self.leading
         )
-        self._look_soon()
+        self._search_now()
         self._owner.dial_failed()
 
     def _opened(self, address: str, stream: Connection, welcome: Welcome) -> None:
@@ -311,17 +323,17 @@ class LeaderLink:
             self._search.failed(
                 address, "it belongs to another cluster", None, now, scouting=self.connection is not None
             )
-            self._look_soon()
+            self._search_now()
             return
         leading = welcome.epoch > 0
         if not leading:
             self._search.reached(address, welcome.node_id, welcome.leader, now)
             if self.leading:
-                stream.close("it does not lead")
-                self._look_soon()
+                stream.close("the node is not the leader")
+                self._search_now()
                 return
         self._drop("another node is used")
-        self._fine_at = now
+        self._healthy_at = now
         self.connection = NodeConnection(self._env, stream, welcome, address, self)
         if leading:
             self._lead(welcome.epoch)
@@ -329,7 +341,7 @@ class LeaderLink:
             logger.info("link.follower address=%s leader=%s", address, welcome.leader or "unknown")
             self._owner.link_ready()
             if not self.leading:
-                self._look_soon()
+                self._search_now()
 
     def _lead(self, epoch: int) -> None:
         connection = self.connection
@@ -351,10 +363,11 @@ class LeaderLink:
         self._owner.link_ready()
 
     def _belongs(self, welcome: Welcome, now: float) -> bool:
-        """Whether the node serves the known cluster.
+        """Return whether the client may use this node, judging by its cluster id.
 
-        If an ephemeral raft group loses all its nodes, a new one forms under the same addresses. The client accepts it once the old
-        cluster has been gone for a while. Then every lease of the old one is lost.
+        When an ephemeral Raft group loses all its nodes, a new cluster forms at the same addresses. The client switches
+        to it once the old cluster has been unreachable for ``ADOPT_AFTER_S``, and all leases from the old cluster are
+        then lost.
         """
         if not welcome.cluster_id or welcome.cluster_id == self.cluster_id:
             self._cluster_seen_at = now if welcome.cluster_id else self._cluster_seen_at
@@ -368,28 +381,32 @@ class LeaderLink:
         self._cluster_seen_at = now
         return True
 
-    # The pulse.
+    # The periodic health check.
 
     def _arm_pulse(self) -> None:
         self._pulse_due = self._env.clock() + PING_EVERY_S / BEATS_PER_PING
         self._pulse_timer = self._env.call_later(PING_EVERY_S / BEATS_PER_PING, self._beat)
 
     def _beat(self) -> None:
-        """Ping while the link is needed. If the raft leader is silent, look for another one; if it stays silent, leave it."""
+        """Ping the node and check that it responds.
+
+        If the node is slow to respond, start searching for another leader. If it stays unresponsive, disconnect.
+        """
         self._pulse_timer = None
         now = self._env.clock()
         connection = self.connection
         late = now - self._pulse_due > LATE_S
         if late:
-            # This process stood still, not the node. Check the leases first, then read what has come meanwhile.
+            # This process was paused, so the silence is not the node's fault. Check the leases' deadlines before
+            # reading the replies that arrived in the meantime.
             self._owner.time_jumped()
         if (
             late
             or connection is None
-            or connection.heard_at >= self._fine_at
+            or connection.heard_at >= self._healthy_at
             or not (connection.pinged or self._owner.expects_answer())
         ):
-            self._fine_at = now
+            self._healthy_at = now
             self._silent = False
         self._beats += 1
         pings = self._beats % BEATS_PER_PING == 0
@@ -405,17 +422,17 @@ class LeaderLink:
             logger.warning(
                 "link.no_leader for_s=%.0f reason=%s",
                 now - self._led_at,
-                self.trouble().text or "no node names a raft leader",
+                self.failure_info().text or "no node knows a Raft leader",
             )
         if connection is None:
             self.want()
             return
-        silent_s = now - self._fine_at
-        if silent_s > UNHEARD_S:
-            self.connection_closed(connection, f"nothing was heard for {UNHEARD_S:g} s")
+        silent_s = now - self._healthy_at
+        if silent_s > RESPONSE_TIMEOUT_S:
+            self.connection_closed(connection, f"no response for {RESPONSE_TIMEOUT_S:g} s")
         elif not self._silent and silent_s > max(SILENT_S, SILENT_ROUND_TRIPS * connection.round_trip_s):
             self._silent = True
             self._search.begin(now, connection.address)
-            self._look_soon()
+            self._search_now()
         if pings:
             connection.ping(self.epoch)

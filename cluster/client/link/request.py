@@ -1,4 +1,4 @@
-"""One request on its way to an answer, as the dispatcher sees it."""
+"""The base class of all requests that the dispatcher sends."""
 
 from __future__ import annotations
 
@@ -15,27 +15,29 @@ class RequestState(IntEnum):
     NEW = 0
     READY = 1
     SENT = 2
-    RESTING = 3
+    BACKING_OFF = 3
     DONE = 4
-    # Its caller's own thread sends it and waits for the reply.
+    # Sent directly by the calling thread, and not yet tracked by the I/O thread.
     ASKED = 5
 
 
 class Request(Awaited):
-    """One request. Subclasses define what is sent and what a reply means. Everything here runs on the I/O thread.
+    """The base class of requests. Subclasses define what is sent and how a reply is handled.
+
+    Methods run on the I/O thread unless they say otherwise.
 
     Attributes:
-        changes: it may change something in the cluster.
-        anywhere: any node can answer it.
-        urgent: it goes before all others, however many are in flight. Renewals are urgent.
-        background: nobody waits for it.
-        waits: its reply may take long by design.
-        unknown: a frame of it got no reply and may have been applied.
-        asked_among: the requests that wait on the connection on which its caller's thread has sent it.
-        reached: the limit for which the raft leader last refused it, or empty.
+        changes: the request may modify the cluster's state.
+        anywhere: any node can serve the request, not only the leader.
+        urgent: the request skips the queue and the in-flight limit. Renewals are urgent.
+        background: no caller is waiting for the result.
+        waits: the request is a long poll, so a slow reply is normal.
+        unknown: an earlier attempt got no reply and may have been applied.
+        asked_among: for a directly sent request, the pending requests of the connection that it was sent on.
+        reached: the name of the limit that last made the Raft leader reject the request, or empty.
     """
 
-    # The defaults live in the class: every operation makes a request, and most requests change few of them.
+    # The defaults are class attributes for speed: every operation creates a request, and most change only a few.
     changes = True
     anywhere = False
     urgent = False
@@ -54,37 +56,37 @@ class Request(Awaited):
     asked_among: dict[int, Any] = {}  # noqa: RUF012  (replaced, never changed)
 
     def ask(self) -> bool:
-        """On the caller's thread: carry the request out there. Returns False if the I/O thread has to begin it."""
+        """Try to send the request directly from the calling thread. Returns False to leave it to the I/O thread."""
         return False
 
     def settles(self, reply: Reply) -> bool:
-        """Whether this reply belongs to the fast path, which ``on_reply`` may handle on any thread."""
+        """Return whether this is a fast-path reply, which ``on_reply`` can handle on any thread."""
         return False
 
     def taken_over(self) -> None:
-        """The I/O thread goes on with a request that its caller's thread has sent."""
+        """Called when the I/O thread takes over a request that the calling thread sent directly."""
 
     def operation(self, now: float) -> Sequence[Any]:
-        """What to send now."""
-        raise AssertionError("a request without an operation")
+        """Return the operation to send in this attempt."""
+        raise AssertionError("subclasses of Request must implement operation()")
 
     def on_reply(self, reply: Reply, base: float) -> None:
-        """A reply settled the request. Raises ValueError or IndexError if it is malformed; ``on_malformed`` follows."""
+        """Handle the final reply. Raising ValueError or IndexError for a malformed one leads to ``on_malformed``."""
 
     def wants_retry(self) -> bool:
-        """The last frame settled nothing. Returns whether to send the request again."""
+        """Return whether to send the request again after an attempt that got no final reply."""
         return True
 
     def on_deadline(self, unknown: bool) -> float | None:
-        """The deadline has passed. Returns a new deadline, or None to end the request.
+        """Handle a timeout. Returns a new deadline, or None to end the request.
 
         Args:
-            unknown: the request may have been applied, or may still be.
+            unknown: the request may have been applied, or may still be applied later.
         """
         return None
 
     def on_malformed(self) -> None:
-        """The reply does not follow the protocol."""
+        """Called when the reply violates the protocol."""
 
     def on_stopped(self) -> None:
-        """The client has stopped and will not send the request again."""
+        """Called when the client has stopped and will not send the request again."""

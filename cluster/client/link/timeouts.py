@@ -1,4 +1,4 @@
-"""When the requests of one client are overdue."""
+"""Tracks the deadlines of a client's pending requests."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.platform.ports import Env
 from tenure.core.runtime.env import Timer
 
-# A request may be reported this much after its deadline, and never before it.
+# A timeout may be reported up to this much after the deadline, but never before it.
 RESOLUTION_S: Final = 0.02
 
 
 class Deadlines:
-    """When requests are overdue: coarse buckets instead of a timer for each request, so that most of them cost no timer at all."""
+    """Groups request deadlines into coarse buckets that share one timer, which is cheaper than a timer per request."""
 
     def __init__(self, env: Env, overdue: Callable[[Request], None]) -> None:
         self._env = env
@@ -28,7 +28,7 @@ class Deadlines:
         return sum(map(len, self._buckets.values()))
 
     def set(self, request: Request, deadline: float) -> None:
-        """Call ``overdue(request)`` after ``deadline``, once. A later call moves the deadline."""
+        """Call ``overdue(request)`` once after ``deadline``. Calling this again replaces the deadline."""
         if request.bucket >= 0:
             self.drop(request)
         index = math.ceil(deadline / RESOLUTION_S)
@@ -73,6 +73,6 @@ class Deadlines:
                 if request.bucket == index:
                     self.drop(request)
                     self._overdue(request)
-        # A deadline that was set meanwhile may have armed the timer for itself, although an earlier one is left.
+        # A callback above may have armed the timer for a new deadline although an earlier one is still pending.
         if self._buckets and (self._timer is None or min(self._buckets) < self._armed_for):
             self._arm(min(self._buckets))

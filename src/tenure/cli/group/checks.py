@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from tenure._options import open_coordinator, read_tls
 from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
-from tenure.cli.options import open_coordinator, read_tls
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -22,24 +22,24 @@ from tenure.jobs.storage.job_storage import FULL_AT
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo
 
-# Beside what clients send and read, a node has its log, its leases and Python in memory.
+# A node needs memory for its client buffers, plus 256 MiB for its log, its leases and the interpreter.
 MEMORY_MIN_BYTES: Final = CLIENTS_INPUT_MAX_BYTES + CLIENTS_OUTPUT_MAX_BYTES + (256 << 20)
-# A failover takes an election or two.
+# A lease should last at least this many election timeouts, because a failover can take more than one election.
 LEASE_TIMEOUTS_MIN: Final = 5
-# Of a lease that is not extended.
+# Warn when a lease without automatic renewal has used up this fraction of its lease time.
 USED_MAX: Final = 0.8
-# The warning must come before jobs are refused.
+# Warn before record storage is so full that new runs are rejected.
 RECORDS_USED_MAX: Final = FULL_AT - 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What the checks look at.
+    """The data that the checks examine.
 
     Attributes:
-        members: the addresses of all nodes of the group.
-        nodes: by address, what each node that answered says of itself.
-        leases: those that are held now.
+        members: the addresses of all nodes in the Raft group.
+        nodes: the status reported by each node that responded, by address.
+        leases: the leases that are currently held.
     """
 
     members: Sequence[str]
@@ -53,13 +53,13 @@ def examine(args: argparse.Namespace) -> list[Finding]:
 
 
 def _gather(args: argparse.Namespace) -> Facts:
-    from tenure.cluster.client.admin.node_status import ask_nodes
+    from tenure.cluster.client.admin.node_status import query_nodes
 
     with open_coordinator(args) as coordinator:
         status = coordinator.status()
         leases = list(coordinator.leases()) if status.has_quorum else []
     addresses = [str(member["node_id"]) for member in status.members]
-    nodes = ask_nodes(addresses, secret=args.secret_file, tls=read_tls(args), timeout_s=args.timeout)
+    nodes = query_nodes(addresses, secret=args.secret_file, tls=read_tls(args), timeout_s=args.timeout)
     return Facts(addresses, nodes, leases)
 
 
@@ -67,18 +67,26 @@ def _missing(facts: Facts) -> Iterator[Finding]:
     for address in facts.members:
         if address not in facts.nodes:
             yield Finding(
-                "error", f"node {address} does not answer", "start it; if it is lost: tenure members remove " + address
+                "error",
+                f"node {address} is not responding",
+                "start it, or if it is permanently lost, run: tenure members remove " + address,
             )
     if not any(node["has_quorum"] for node in facts.nodes.values()):
-        yield Finding("error", "there is no majority: nothing is granted", "start the nodes that do not answer")
+        yield Finding(
+            "error",
+            "the Raft group has no quorum, so it cannot grant leases",
+            "start the nodes that are not responding",
+        )
 
 
 def _number_of_members(facts: Facts) -> Iterator[Finding]:
     count = len(facts.members)
     if count == 1:
-        yield Finding("notice", "the raft group has one member: nothing takes over when it dies", "run three nodes")
+        yield Finding(
+            "notice", "the Raft group has only one member, so there is no failover if it dies", "run three nodes"
+        )
     elif count % 2 == 0:
-        text = f"the raft group has {count} members, and survives no more failures than {count - 1} would"
+        text = f"the Raft group has {count} members, which tolerates no more failures than {count - 1}"
         yield Finding("warning", text, "tenure members add HOST:PORT, or tenure members remove HOST:PORT")
 
 
@@ -88,15 +96,18 @@ def _machines(facts: Facts) -> Iterator[Finding]:
         by_machine[node["machine"] or address].append(address)
     for addresses in by_machine.values():
         if len(addresses) > 1:
-            text = f"{' and '.join(addresses)} run on one machine, and fail together"
-            yield Finding("warning", text, "run each node on a machine of its own")
+            text = f"{' and '.join(addresses)} run on the same machine, so they can fail together"
+            yield Finding("warning", text, "run each node on a separate machine")
 
 
 def _disks(facts: Facts) -> Iterator[Finding]:
     for address, node in facts.nodes.items():
         sync_ms = 1000 * node["sync_s"] / max(1, node["syncs"])
         if sync_ms > node["election_min_ms"] / 3:
-            text = f"a write to the disk of {address} takes {sync_ms:.0f} ms, with an election timeout of {node['election_min_ms']} ms"
+            text = (
+                f"a disk write on {address} takes {sync_ms:.0f} ms, which is too slow for an election timeout of "
+                f"{node['election_min_ms']} ms"
+            )
             yield Finding(
                 "warning", text, "use a faster disk (--data-dir), or a longer --election-timeout on every node"
             )
@@ -105,35 +116,50 @@ def _disks(facts: Facts) -> Iterator[Finding]:
 def _clocks(facts: Facts) -> Iterator[Finding]:
     clocks = sorted((node["clock_ahead_s"], address) for address, node in facts.nodes.items())
     if clocks and clocks[-1][0] - clocks[0][0] > CLOCKS_APART_MAX_S:
-        apart = f"the clock of {clocks[-1][1]} is {clocks[-1][0] - clocks[0][0]:.1f} s ahead of that of {clocks[0][1]}"
-        yield Finding("warning", f"{apart}: times in logs and in the history do not match", "timedatectl set-ntp true")
+        apart = f"the clock of {clocks[-1][1]} is {clocks[-1][0] - clocks[0][0]:.1f} s ahead of {clocks[0][1]}"
+        yield Finding(
+            "warning",
+            f"{apart}, so timestamps in logs and in the lease history are inconsistent",
+            "timedatectl set-ntp true",
+        )
 
 
 def _limits(facts: Facts) -> Iterator[Finding]:
     for address, node in facts.nodes.items():
         if 0 < node["descriptors_max"] < CONNECTIONS_MAX:
-            text = f"node {address} can open {node['descriptors_max']} files and sockets, and may have {CONNECTIONS_MAX} clients"
+            text = (
+                f"node {address} is limited to {node['descriptors_max']} file descriptors, but accepts up to "
+                f"{CONNECTIONS_MAX} clients"
+            )
             yield Finding(
                 "notice",
                 text,
                 f"ulimit -n {2 * CONNECTIONS_MAX}, or LimitNOFILE={2 * CONNECTIONS_MAX} in its systemd unit",
             )
         if node["memory_bytes"] < MEMORY_MIN_BYTES:
-            text = f"node {address} has {node['memory_bytes'] >> 20} MiB of memory, and may need {MEMORY_MIN_BYTES >> 20} MiB under load"
+            text = (
+                f"node {address} has {node['memory_bytes'] >> 20} MiB of memory, but may need "
+                f"{MEMORY_MIN_BYTES >> 20} MiB under load"
+            )
             yield Finding("warning", text, "give its machine or container more memory")
 
 
 def _records(facts: Facts) -> Iterator[Finding]:
     used = max(map(records_share, facts.nodes.values()), default=0)
     if used > RECORDS_USED_MAX:
-        text = f"records use {used:.0%} of the available space, and new runs are refused above {FULL_AT:.0%}"
-        yield Finding("warning", text, "set a shorter retention= on your jobs, or delete records of your own")
+        text = f"records use {used:.0%} of the available space, and new runs are rejected above {FULL_AT:.0%}"
+        yield Finding(
+            "warning", text, "set a shorter retention= on your jobs, or delete records that you no longer need"
+        )
 
 
 def _exposed(facts: Facts) -> Iterator[Finding]:
     for address, node in facts.nodes.items():
         if not node["tls"] and not Address.parse(address).is_loopback:
-            text = f"node {address} is reached over a network without TLS: who listens there can read names and records, and change them"
+            text = (
+                f"node {address} is exposed to the network without TLS, so an attacker on that network can read and "
+                "modify leases and records"
+            )
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
 
 
@@ -141,20 +167,26 @@ def _short_leases(facts: Facts) -> Iterator[Finding]:
     timeout_s = max((node["election_min_ms"] for node in facts.nodes.values()), default=0) * 2 / 1000
     short = [lease for lease in facts.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
     if short:
-        text = f"{_names(short)}: shorter than {LEASE_TIMEOUTS_MIN * timeout_s:g} s, so an election of a raft leader can end the lease"
+        text = (
+            f"{_names(short)}: the lease time is shorter than {LEASE_TIMEOUTS_MIN * timeout_s:g} s, so the lease can "
+            "expire during a Raft election"
+        )
         yield Finding("warning", text, f"use a lease_time of {LEASE_TIMEOUTS_MIN * timeout_s:g} s or more")
 
 
-def _nearly_over(facts: Facts) -> Iterator[Finding]:
+def _nearly_expired(facts: Facts) -> Iterator[Finding]:
     late = [
         lease for lease in facts.leases if not lease.session and lease.expires_in < (1 - USED_MAX) * lease.lease_time
     ]
     if late:
-        text = f"{_names(late)}: more than 80 % of the lease is used, and it is not extended. Another process may start meanwhile"
+        text = (
+            f"{_names(late)}: more than 80% of the lease time has passed without a renewal, so another process may "
+            "acquire the lease while the holder is still working"
+        )
         yield Finding("warning", text, "use auto_extend=True, or a longer lease_time")
 
 
-def _releases(facts: Facts) -> Iterator[Finding]:
+def _mixed_versions(facts: Facts) -> Iterator[Finding]:
     versions = defaultdict(set)
     for lease in facts.leases:
         if lease.worker_version is not None:
@@ -162,7 +194,9 @@ def _releases(facts: Facts) -> Iterator[Finding]:
     for name, found in versions.items():
         if len(found) > 1:
             yield Finding(
-                "notice", f"{name} is held by different releases: {', '.join(sorted(found))}", "finish the deployment"
+                "notice",
+                f"{name} is held by workers with different versions: {', '.join(sorted(found))}",
+                "finish the deployment",
             )
 
 
@@ -181,6 +215,6 @@ CHECKS: Final[tuple[Callable[[Facts], Iterator[Finding]], ...]] = (
     _records,
     _exposed,
     _short_leases,
-    _nearly_over,
-    _releases,
+    _nearly_expired,
+    _mixed_versions,
 )

@@ -1,4 +1,4 @@
-"""``recover``: make a new raft group from one surviving node, after the majority is lost for good."""
+"""``tenure recover``: create a new Raft group from a surviving node after the majority is permanently lost."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import argparse
 import os
 from typing import TYPE_CHECKING, Any
 
+from tenure._options import JSON, Option, Parser
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of
-from tenure.cli.options import JSON, Option, Parser
 from tenure.cli.output import emit, emit_json
 from tenure.cluster.platform.files import (
     BEFORE,
@@ -15,7 +15,7 @@ from tenure.cluster.platform.files import (
     refuse_interrupted_recovery,
     refuse_unmovable,
     replace,
-    true_path,
+    resolved_path,
 )
 from tenure.core.errors import UsageError
 
@@ -24,24 +24,27 @@ if TYPE_CHECKING:
     from tenure.cluster.recovery import Survivor
 
 DESCRIPTION = """
-Use this only if the majority of a raft group is lost for good. It turns the data directory of one surviving node into that of the first
-node of a new group: of this node alone (--single), or of the nodes in --peers.
+Use this only if a majority of the nodes is permanently lost. It converts the data directory of a
+surviving node into the first node of a new Raft group, which consists of this node alone (--single)
+or of the nodes in --peers.
 
-Without --yes it changes nothing, and shows what this node has. Do that on every survivor first. Then recover the one with the greatest
-(term, index).
+Without --yes, the command only shows the state of this node's log. Run it that way on every
+surviving node first, then recover the node with the highest (term, index).
 
-You lose everything that the lost majority had acknowledged and this node had not received. All leases and sessions are over. The new
-group grants nothing until the longest lease time ever in use has passed. Never recover while lost nodes may still run: two groups would
-grant the same names.
+Writes that the lost majority acknowledged but this node never received are lost. All leases and
+sessions end, and the new group grants no leases until the longest lease time ever used has passed.
+Never recover while the lost nodes may still be running, because both groups would grant the same
+leases.
 
-Stop the node first. Its old directory is kept, with '.before-recover' after its name. With --peers you also need --save: from that backup
-'snapshot restore' makes the directories of the other nodes. Start the nodes when all directories are there.
+Stop the node first. Its old directory is kept with the suffix '.before-recover'. With --peers you
+also need --save, which writes a backup. Run 'snapshot restore' with that backup for each of the
+other nodes, and start the nodes once all data directories are ready.
 """
 EXAMPLE = """
 examples:
   {prog} recover --listen 127.0.0.1:7101 --single
   {prog} recover --listen 127.0.0.1:7101 --single --yes
-  {prog} recover --listen 127.0.0.1:7101 --peers 127.0.0.1:7101,127.0.0.1:7104,127.0.0.1:7105 --save survivor.backup --yes
+  {prog} recover --listen 127.0.0.1:7101 --peers 127.0.0.1:7104,127.0.0.1:7105 --save survivor.backup --yes
 """
 
 
@@ -52,11 +55,11 @@ def declare(parser: Parser) -> None:
             *GROUP,
             Option(
                 "--save",
-                "write a backup of what this node has, for the other nodes of the new group",
+                "write a backup of this node's data, to restore on the other nodes of the new group",
                 str,
                 metavar="FILE",
             ),
-            Option("--yes", "do it, and lose what only the lost majority had"),
+            Option("--yes", "perform the recovery, and accept losing writes that this node never received"),
             JSON,
         )
     )
@@ -68,10 +71,10 @@ def execute(args: argparse.Namespace) -> int:
     from tenure.cluster.storage.storage import open_disk
 
     me, members = members_of(args)
-    directory = true_path(directory_of(args, me))
+    directory = resolved_path(directory_of(args, me))
     _check(args, directory, members)
     with disk_env() as env:
-        # Locked to the end, so that no node can start and write here meanwhile.
+        # Keep the directory locked throughout, so that no node can start and write to it.
         disk = open_disk(env, directory)
         try:
             survivor = recovery.survey(env, disk, directory, me)
@@ -90,17 +93,21 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
     """Raise UsageError or CoordinationError if the recovery cannot succeed."""
     refuse_interrupted_recovery(directory)
     if not os.path.isdir(directory):
-        raise UsageError(f"there is no data directory {directory!r}", "name the surviving node's with --data-dir")
+        raise UsageError(
+            f"data directory {directory!r} does not exist", "pass the surviving node's directory with --data-dir"
+        )
     for taken in (directory + BEFORE, directory + BESIDE):
         if os.path.exists(taken):
-            raise UsageError(f"{taken!r} exists, from an earlier recover", "move it away, if it is not needed any more")
+            raise UsageError(
+                f"{taken!r} already exists from an earlier recovery", "move or delete it if you no longer need it"
+            )
     if args.yes and len(members) > 1 and not args.save:
         raise UsageError(
-            "--save is missing: the other nodes of the new group need the same state",
-            "give --save FILE, or recover with --single and let the others join afterwards",
+            "--save is required, because the other nodes of the new group need the same state",
+            "pass --save FILE, or recover with --single and add the other nodes afterwards",
         )
     if args.save and os.path.exists(args.save):
-        raise UsageError(f"{args.save} exists", "name another file for --save")
+        raise UsageError(f"{args.save} already exists", "pass a different file to --save")
     if args.yes:
         refuse_unmovable(directory)
 
@@ -129,18 +136,20 @@ def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, 
         emit_json(report)
         return
     emit(
-        f"found           a log up to index {backup.index} of term {survivor.last_term}, in a group of {', '.join(backup.members)}\n"
-        "may be lost     what the others acknowledged and this node had not received\n"
-        f"kept            also the entries after {survivor.covered}, which may never have been acknowledged\n"
+        f"found           a log up to index {backup.index} of term {survivor.last_term}, in a group of "
+        f"{', '.join(backup.members)}\n"
+        "may be lost     writes that the other nodes acknowledged but this node never received\n"
+        f"also kept       entries after index {survivor.covered}, which may never have been acknowledged\n"
     )
     emit_new_group(report)
     if args.yes:
         emit(f"old directory   {directory + BEFORE}\n")
         if args.save:
-            # The new cluster id depends on it.
+            # Every node must use the same --longest-lease, because the new cluster id is derived from it.
             longest = f" --longest-lease {args.longest_lease}" if args.longest_lease else ""
             emit(
-                f"next            'snapshot restore {args.save}{longest}' for each other member, then start all nodes\n"
+                f"next            run 'snapshot restore {args.save}{longest}' for each other member, then start all "
+                "nodes\n"
             )
     else:
-        emit("nothing was changed; repeat it with --yes\n")
+        emit("nothing was changed; run the command again with --yes to recover\n")
