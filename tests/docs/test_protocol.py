@@ -1,4 +1,4 @@
-"""docs/protocol.md names every operation and status with the code and the arguments that the product uses."""
+"""Checks the operations, statuses and reply formats in docs/protocol.md against the code."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.table.table_client import TableClient, acquire, ident
 pytestmark = pytest.mark.fast
 
 PAGE = read("docs/protocol.md")
-# NAME | `[code, argument, …]` or, in a table of requests, NAME `[code, argument, …]`
+# Matches "NAME | `[code, argument, …]`" and "NAME `[code, argument, …]`".
 ARRAYS = re.findall(r"([A-Z_]+) (?:\| )?`\[(\d+)((?:, [^`]*)?)\]`", PAGE.replace("[name, …]", "names"))
 
 
-def test_every_operation_stands_there_with_its_arguments() -> None:
+def test_operations_and_arguments_are_documented() -> None:
     described = {}
     for name, code, rest in ARRAYS:
         if name in Op.__members__ and Op[name] == int(code):
@@ -29,12 +29,12 @@ def test_every_operation_stands_there_with_its_arguments() -> None:
     assert described == ARGUMENTS
 
 
-def test_every_status_stands_there_with_its_code() -> None:
+def test_status_codes_are_documented() -> None:
     described = {(name, int(code)) for name, code, _ in ARRAYS}
     assert {(status.name, status.value) for status in Status} <= described
 
 
-def test_limits_and_events_stand_there_with_their_codes() -> None:
+def test_limit_and_event_codes_are_documented() -> None:
     for limit in LimitCode:
         assert re.search(rf"\b{limit.value}: {limit.name}\b", PAGE)
     for event in Event:
@@ -50,13 +50,13 @@ def test_rows_have_the_described_fields() -> None:
     (values,) = table.rows(b"job", client.now + 5)
     found = dict(zip(row.split(", "), values, strict=True))
     assert found == {
-        "name": b"job", "slot": 0, "token": token, "node_id": b"host", "remaining_ms": 995, "age_ms": 5, "lease_ms": 1_000,
-        "max_leaders": 2, "session": 0, "flags": 0, "metadata": b"{}",
+        "name": b"job", "slot": 0, "token": token, "node_id": b"host", "remaining_ms": 995, "age_ms": 5,
+        "lease_ms": 1_000, "max_leaders": 2, "session": 0, "flags": 0, "metadata": b"{}",
     }  # fmt: skip
 
 
 def test_replies_have_as_many_fields_as_described() -> None:
-    """Plays one successful operation of each kind to a table."""
+    """Apply one successful operation of each kind, and compare the reply's length with the documentation."""
     described = {
         name: 1 + len([field for field in fields.split(", ") if field])
         for name, fields in re.findall(

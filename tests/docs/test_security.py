@@ -1,4 +1,4 @@
-"""The commands and the program of docs/security.md do what is written there."""
+"""Runs the commands and the example in docs/security.md."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def check_files(tmp_path: Path) -> None:
     assert [secrets["operator"].named(role) for role in ("peer", "client", "admin")] == [False, True, True]
 
 
-def test_the_page_makes_files_that_nodes_and_clients_can_use(tmp_path: Path) -> None:
+def test_documented_secrets_and_certificates_work(tmp_path: Path) -> None:
     needs("openssl")
     with Reader(tmp_path, TENURE_TIMEOUT="30") as reader:
         reader.run(typed("docs/security.md", "umask"))
@@ -29,11 +29,11 @@ def test_the_page_makes_files_that_nodes_and_clients_can_use(tmp_path: Path) -> 
         node, lock = typed("docs/security.md", "tenure node").splitlines()
         reader.start(node)
         reader.start(node.replace("7101", "7102", 1))
-        # The third node has its files as in Kubernetes. The group forms only with all three.
+        # The third node uses the file names of the Kubernetes deployment. The group forms only once all three run.
         reader.run("cp node.pem tls.crt; cp node.key tls.key; cp ca.pem ca.crt")
         mounted = typed("docs/deployment.md", "--tls-cert").replace("/etc/tenure-tls/", "").replace("\n", " ")
         reader.start(node.replace("7101", "7103", 1).partition("--tls-")[0] + mounted)
         reader.save("backup.sh", "#!/bin/sh\necho saved")
         assert "saved" in reader.run(lock)
         reader.save("example.py", examples("docs/security.md")["tls-client"])
-        assert reader.run("python -W error example.py") == "I lead, and nobody listens\n"
+        assert reader.run("python -W error example.py") == "Acquired the lease over TLS\n"
