@@ -1,6 +1,7 @@
-"""A fake raft group: several addresses, one lease table, one leader, and the faults that a test scripts.
+"""A fake Raft group with several addresses, one lease table, one leader, and faults scripted by the test.
 
-It speaks the real protocol. Waiting acquisitions are served in order, after every operation and every ``LOOK_S``.
+It uses the real wire protocol. Waiting acquisitions are served in order, after each operation and every ``POLL_S``
+seconds.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.core.runtime.env import Timer
 
 _HEADER = struct.Struct("<BBHIQq")
-LOOK_S = 0.01
+POLL_S = 0.01
 DIAL_TIMEOUT_S = 2.0
 
 
 @dataclass
 class Request:
-    """One frame, as the node read it."""
+    """A request frame as the node received it."""
 
     conn: ServerEnd
     rid: int
@@ -43,8 +44,14 @@ class Request:
 
 @dataclass
 class Fate:
-    """What happens to a request. ``applied``: or not. ``answer``: instead of the real reply. ``replied``: or not. ``severed``: the
-    connection breaks afterwards. ``late_s``: how late the reply comes.
+    """The scripted outcome of a request.
+
+    Attributes:
+        applied: whether the node executes the request.
+        answer: a reply to send instead of executing the request.
+        replied: whether the reply is delivered.
+        severed: whether the connection breaks afterward.
+        late_s: the delay of the reply, in seconds.
     """
 
     applied: bool = True
@@ -63,7 +70,7 @@ Rule = Callable[[Request], "Fate | None"]
 
 
 class ClientEnd:
-    """See ``ports.Connection``: the client's end."""
+    """The client's end of a fake connection. See ``ports.Connection``."""
 
     def __init__(self, env: Env, hello: Hello, server: ServerEnd) -> None:
         self.id = id(self)
@@ -84,7 +91,7 @@ class ClientEnd:
             self._env.call_later(self._server.cluster.delay_s, self._server.received, data)
 
     def ask(self, waiting: dict[int, Any], number: int, request: object, frame: bytes, timeout_ms: int) -> bytes | None:
-        """Nothing is sent, so that all requests take the same way."""
+        """Decline direct sends, so that every request goes through the I/O thread's code path."""
         return None
 
     def unsent(self) -> int:
@@ -108,7 +115,7 @@ class Waiting:
 
 
 class ServerEnd:
-    """One client connection, as a node sees it."""
+    """The node's end of a fake connection."""
 
     def __init__(self, cluster: FakeCluster, address: str, hello: Hello) -> None:
         self.cluster = cluster
@@ -151,8 +158,8 @@ class ServerEnd:
             self.cluster.conns.remove(self)
 
 
-class FakeDoor:
-    """See ``client.connector.Door``."""
+class FakeConnector:
+    """A ``Connector`` that connects to a ``FakeCluster``."""
 
     def __init__(self, cluster: FakeCluster, endpoints: list[str]) -> None:
         self.endpoints = endpoints
@@ -164,13 +171,15 @@ class FakeDoor:
 
 @dataclass
 class FakeCluster:
-    """Attributes:
-    up: addresses that answer.
-    silent: addresses whose connections stay open but carry nothing, and where new ones get no answer.
-    errors: the error for connecting to an address.
-    rules: called in order for every request. The first one that returns a fate decides.
-    seen: all requests that were read, in order.
-    dialled: (address, time) of every attempt to connect.
+    """A scriptable stand-in for a Raft group.
+
+    Attributes:
+        up: the addresses that accept connections.
+        silent: addresses that drop all traffic. Their connections stay open, and new ones time out.
+        errors: the exception to raise when connecting to an address.
+        rules: called in order for each request. The first one that returns a ``Fate`` decides the outcome.
+        seen: all requests received, in order.
+        dialled: the address and time of each connection attempt.
     """
 
     env: Env
@@ -196,19 +205,19 @@ class FakeCluster:
     def __post_init__(self) -> None:
         self._started = self.env.clock()
         self._dialling = 0
-        self._look_timer: Timer | None = None
-        self._looking = False
+        self._waiters_timer: Timer | None = None
+        self._waiters_scheduled = False
         self.up.update(self.addresses)
         self.lead(self.addresses[0])
         self.apply([int(Op.INIT), self.cluster_id, int(self.env.wall() * 1000)])
 
-    def connector(self, *endpoints: str) -> FakeDoor:
-        return FakeDoor(self, list(endpoints or self.addresses))
+    def connector(self, *endpoints: str) -> FakeConnector:
+        return FakeConnector(self, list(endpoints or self.addresses))
 
     # Faults.
 
     def lead(self, address: str, *, push: bool = True) -> None:
-        """Make this node the raft leader, or none."""
+        """Make this node the Raft leader. An empty address leaves the group without a leader."""
         self.leader = address
         for waiter in self.waiting:
             waiter.request.conn.send([waiter.request.rid, [int(Status.NOT_LEADER), address, 0]])
@@ -233,7 +242,7 @@ class FakeCluster:
             self.leader = ""
 
     def once(self, code: int, fate: Fate) -> None:
-        """The next request with this code gets ``fate``."""
+        """Apply ``fate`` to the next request with this operation code."""
 
         def rule(request: Request) -> Fate | None:
             if request.code != code:
@@ -289,11 +298,11 @@ class FakeCluster:
         self.events += [
             [number + at, *event, self.table.time_ms, None] for at, event in enumerate(unpack_stream(events))
         ]
-        self.watching = [watcher for watcher in self.watching if not self._told(watcher)]
+        self.watching = [watcher for watcher in self.watching if not self._notify(watcher)]
         answer: list[Any] = unpack(replies)
         return answer
 
-    def _told(self, watcher: Request) -> bool:
+    def _notify(self, watcher: Request) -> bool:
         _, _, prefix, after, _ = watcher.op
         rows = [row for row in self.events if row[0] > after and row[2].startswith(prefix)]
         if rows:
@@ -329,10 +338,10 @@ class FakeCluster:
             answer = [0, {"members": [self._member(address) for address in self.addresses]}]
         elif code == Op.WAIT:
             self.waiting.append(Waiting(request, self.env.clock() + op[1] / 1000, fate.late_s))
-            self._look_soon()
+            self._schedule_waiters()
             return
         elif code == Op.WATCH:
-            if not self._told(request):
+            if not self._notify(request):
                 self.watching.append(request)
             return
         elif code == Op.CANCEL:
@@ -363,7 +372,7 @@ class FakeCluster:
             answer = [0, self.stamp(), rows, following is not None, []]
         else:
             answer = self.apply(op)
-            self._look_soon()
+            self._schedule_waiters()
         if fate.replied:
             request.conn.send([request.rid, answer], fate.late_s)
 
@@ -372,17 +381,17 @@ class FakeCluster:
             self.waiting.remove(waiter)
             waiter.request.conn.send([waiter.request.rid, [int(Status.CANCELLED)]])
 
-    def _look_soon(self) -> None:
-        if not self._looking:
-            self._looking = True
-            self.env.call_soon(self._look)
+    def _schedule_waiters(self) -> None:
+        if not self._waiters_scheduled:
+            self._waiters_scheduled = True
+            self.env.call_soon(self._serve_waiters)
 
-    def _look(self) -> None:
-        """Grant waiting acquisitions what is free, in order. The reply names the last frame that was read from the client."""
-        self._looking = False
-        if self._look_timer is not None:
-            self._look_timer.cancel()
-            self._look_timer = None
+    def _serve_waiters(self) -> None:
+        """Serve the waiting acquisitions in order. Each reply includes the last frame read from its client."""
+        self._waiters_scheduled = False
+        if self._waiters_timer is not None:
+            self._waiters_timer.cancel()
+            self._waiters_timer = None
         taken: set[bytes] = set()
         left: list[Waiting] = []
         for waiter in self.waiting:
@@ -401,11 +410,11 @@ class FakeCluster:
             left.append(waiter)
         self.waiting = left
         if left:
-            self._look_timer = self.env.call_later(LOOK_S, self._look)
+            self._waiters_timer = self.env.call_later(POLL_S, self._serve_waiters)
 
 
 async def pause(env: Env, seconds: float) -> None:
-    """Wait by the env's timer."""
+    """Sleep using the environment's timer."""
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     timer = env.call_later(seconds, done.set_result, None)
     try:

@@ -1,4 +1,4 @@
-"""A client on a simulated machine, and a fake cluster."""
+"""Runs a Raft client on a simulated machine against a fake cluster."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ class World(SimWorld):
         return self.env.clock()
 
     def another(self, node_id: str = "other", timeout: float = 5.0) -> Coordinator:
-        """A second client of the same cluster."""
+        """Create a second client of the same cluster."""
         return Coordinator(RaftBackend(self.cluster.connector(), env=self.env, node_id=node_id, timeout=timeout))
 
-    def nodes_leave(self) -> None:
-        """No node answers any more."""
+    def stop_nodes(self) -> None:
+        """Kill all nodes."""
         for address in self.cluster.addresses:
             self.cluster.kill(address)
 
-    def nodes_return(self, stood_s: float = 0.0) -> None:
-        """All nodes answer again. ``stood_s``: for how long cluster time stood still."""
-        self.cluster._started += stood_s
+    def restart_nodes(self, frozen_s: float = 0.0) -> None:
+        """Restart all nodes. ``frozen_s`` is how long cluster time was stopped."""
+        self.cluster._started += frozen_s
         self.cluster.up.update(self.cluster.addresses)
         self.cluster.lead(self.cluster.addresses[0])
 
     async def advance(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Advance virtual time."""
         await asyncio.sleep(seconds)
 
     async def until(self, predicate: Callable[[], object], within_s: float = 30.0) -> float:
-        """Let time pass in small steps until ``predicate()``; returns how long it took."""
+        """Advance time in small steps until ``predicate()`` is true, and return the elapsed seconds."""
         started = self.now
         while not predicate():
-            assert self.now - started < within_s, f"it did not come about; under way: {self.counts()}"
+            assert self.now - started < within_s, f"the condition was not met in time; pending: {self.counts()}"
             await asyncio.sleep(0.005)
         return self.now - started
 
@@ -68,8 +68,8 @@ class World(SimWorld):
         return counts(self.coordinator)
 
 
-def under_way(coordinator: Coordinator) -> dict[str, int]:
-    """What the client has under way. All values but ``timers`` are zero when it holds nothing and waits for nothing."""
+def pending_counts(coordinator: Coordinator) -> dict[str, int]:
+    """Count the client's pending requests, leases and timers. For an idle client, all but ``timers`` are zero."""
     client = raft_of(coordinator)
     dispatcher, sessions, link = client.dispatcher, client.sessions.all(), client.dispatcher.link
     return {
@@ -87,12 +87,12 @@ def under_way(coordinator: Coordinator) -> dict[str, int]:
 
 
 def counts(coordinator: Coordinator) -> dict[str, int]:
-    """``under_way`` without the link's pulse and the zeros."""
-    return {what: count for what, count in under_way(coordinator).items() if what != "timers" and count}
+    """Return the nonzero counts of ``pending_counts``, excluding the connection's own timers."""
+    return {what: count for what, count in pending_counts(coordinator).items() if what != "timers" and count}
 
 
-def armed(loop: asyncio.AbstractEventLoop) -> list[str]:
-    """The client's timers, by the functions that they call."""
+def scheduled_timers(loop: asyncio.AbstractEventLoop) -> list[str]:
+    """Return the callback names of the client's scheduled timers."""
     handles = [handle for _, _, handle in loop._later if not handle.cancelled()]  # type: ignore[attr-defined]
     set_by_envs = [handle._args[1] for handle in handles if getattr(handle._callback, "__func__", None) is SimEnv._fire]
     functions = [getattr(function, "__func__", None) for function in set_by_envs]
@@ -103,18 +103,20 @@ def armed(loop: asyncio.AbstractEventLoop) -> list[str]:
     ]
 
 
-def story(tell: Callable[[World], Awaitable[T]], *, seed: int = 1, timeout: float = 5.0, leaks: bool = True) -> T:
-    """Run one test in virtual time. With ``leaks``, the client must leave nothing behind."""
+def simulate(
+    scenario: Callable[[World], Awaitable[T]], *, seed: int = 1, timeout: float = 5.0, leaks: bool = True
+) -> T:
+    """Run a scenario in virtual time. If ``leaks`` is true, also check that the client leaks no tasks or timers."""
     world = World(seed, timeout)
     loop = world.loop
 
     async def run() -> T:
-        result = await tell(world)
+        result = await scenario(world)
         if leaks:
             await world.until(lambda: not world.counts(), within_s=60.0)
             await world.aio.close(limit=0)
-            assert under_way(world.coordinator)["timers"] == 0
-            assert not armed(loop)
+            assert pending_counts(world.coordinator)["timers"] == 0
+            assert not scheduled_timers(loop)
         return result
 
     try:
@@ -130,7 +132,7 @@ def story(tell: Callable[[World], Awaitable[T]], *, seed: int = 1, timeout: floa
 
 
 async def outcome_of(work: Coroutine[Any, Any, T]) -> T | BaseException:
-    """The value of a coroutine, or its error."""
+    """Return a coroutine's result, or the exception that it raised."""
     try:
         return await work
     except BaseException as error:

@@ -1,4 +1,4 @@
-"""A caller that gives up leaves nothing behind: no lease, no place in a queue, no timer, no task."""
+"""Checks that a cancelled call leaks no lease, queue entry, timer or task."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
-from tests.client.support import World, counts, outcome_of, story
+from tests.client.support import World, counts, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
@@ -24,8 +24,8 @@ async def cancelled(task: asyncio.Future[Any]) -> None:
 
 
 @pytest.mark.shows("C10")
-def test_a_grant_that_arrives_after_a_cancellation_is_abandoned_at_once() -> None:
-    async def tell(world: World) -> None:
+def test_grant_after_cancellation_is_abandoned() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.5))
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60))
@@ -35,12 +35,12 @@ def test_a_grant_that_arrives_after_a_cancellation_is_abandoned_at_once() -> Non
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=0.6)
         assert world.cluster.codes()[-1] == Op.ABANDON
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A1")
-def test_a_cancelled_wait_leaves_its_queue() -> None:
-    async def tell(world: World) -> None:
+def test_cancelled_wait_leaves_queue() -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
@@ -55,33 +55,33 @@ def test_a_cancelled_wait_leaves_its_queue() -> None:
         assert world.cluster.table.lease_count == 0
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C10")
-def test_a_grant_that_meets_a_cancellation_is_given_back() -> None:
-    async def tell(world: World) -> None:
+def test_grant_in_flight_during_cancellation_is_abandoned() -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60, wait_time=30))
         await world.advance(2)
         await blocker.release()
-        # The grant is under way, and nobody wants it any more.
+        # Cancel while the grant is still in flight.
         await cancelled(task)
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=0.2)
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C10")
-def test_a_grant_in_the_same_loop_turn_as_the_cancellation_is_given_back() -> None:
-    async def tell(world: World) -> None:
+def test_grant_in_same_loop_iteration_as_cancellation_is_abandoned() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60))
         await world.until(lambda: raft_of(world.coordinator).held.leases)
-        # The future has its result, the task has not run yet.
+        # The future has its result, but the task has not resumed yet.
         task.cancel()
         found = await outcome_of(_result(task))
         if not isinstance(found, asyncio.CancelledError):
@@ -89,7 +89,7 @@ def test_a_grant_in_the_same_loop_turn_as_the_cancellation_is_given_back() -> No
             await found.release()
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=0.2)
 
-    story(tell)
+    simulate(scenario)
 
 
 async def _result(task: asyncio.Future[Any]) -> Any:
@@ -97,7 +97,7 @@ async def _result(task: asyncio.Future[Any]) -> Any:
 
 
 def test_a_cancelled_request_that_was_never_sent_is_dropped() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.up.clear()
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60))
         await world.advance(0.5)
@@ -108,12 +108,12 @@ def test_a_cancelled_request_that_was_never_sent_is_dropped() -> None:
         await world.advance(1)
         assert Op.ABANDON not in world.cluster.codes()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
-def test_an_abandon_request_is_repeated_after_a_failover() -> None:
-    async def tell(world: World) -> None:
+def test_abandon_is_retried_after_failover() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.2))
         world.cluster.once(Op.ABANDON, SEVERED_AFTER)
@@ -126,11 +126,11 @@ def test_an_abandon_request_is_repeated_after_a_failover() -> None:
         assert len(world.cluster.of(Op.ABANDON)) == 3
         assert world.cluster.table.lease_count == 0
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_an_abandon_request_ends_when_the_lease_could_have_expired() -> None:
-    async def tell(world: World) -> None:
+def test_abandon_stops_after_lease_would_have_expired() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE, LOST_REPLY)
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=20))
@@ -141,15 +141,15 @@ def test_an_abandon_request_ends_when_the_lease_could_have_expired() -> None:
             conn.sever()
         took = await world.until(lambda: not world.counts(), within_s=60)
         assert 20 < took < 30
-        # In the background, the client looks for a leader only now and then.
+        # With only background requests, the client rarely tries to reconnect.
         assert len([1 for _, at in world.cluster.dialled if at > world.now - 15]) < 40
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
-def test_all_names_of_a_set_are_abandoned() -> None:
-    async def tell(world: World) -> None:
+def test_cancelled_acquire_all_abandons_every_lease() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.once(Op.ACQUIRE_ALL, Fate(late_s=0.2))
         task = asyncio.ensure_future(world.aio.acquire_all(["a", "b", "c"], lease_time=60))
@@ -158,11 +158,11 @@ def test_all_names_of_a_set_are_abandoned() -> None:
         await cancelled(task)
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=0.5)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_cancellation_while_the_session_opens_leaves_no_lease() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(Op.SESSION_OPEN, Fate(late_s=0.3))
         task = asyncio.ensure_future(world.aio.acquire("job", lease_time=60, auto_extend=True))
         await world.advance(0.1)
@@ -171,12 +171,12 @@ def test_a_cancellation_while_the_session_opens_leaves_no_lease() -> None:
         assert Op.ACQUIRE not in world.cluster.codes()
         assert not world.counts()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
-def test_a_thousand_cancellations_leave_nothing() -> None:
-    async def tell(world: World) -> None:
+def test_many_cancellations_leak_nothing() -> None:
+    async def scenario(world: World) -> None:
         rng = world.env.random
         await world.aio.state("job")
         world.cluster.always(Op.ACQUIRE, Fate(late_s=0.005))
@@ -206,11 +206,11 @@ def test_a_thousand_cancellations_leave_nothing() -> None:
         assert not world.cluster.waiting
         assert len(asyncio.all_tasks()) <= 1
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_waiting_acquisitions_end_with_their_coordinator() -> None:
-    async def tell(world: World) -> None:
+def test_close_fails_waiting_acquisitions() -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
@@ -229,14 +229,14 @@ def test_waiting_acquisitions_end_with_their_coordinator() -> None:
         await other.aio.close(limit=0)
         assert not counts(other)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C10")
-def test_a_very_late_grant_is_abandoned_too() -> None:
-    """Nobody waits for the reply, and on a living session the lease would live on."""
+def test_very_late_grant_is_abandoned() -> None:
+    """The client no longer waits for the reply, but the active session would keep the lease alive forever."""
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         keep = await world.aio.acquire("keep", lease_time=1, auto_extend=True)
         assert keep is not None
         world.cluster.once(Op.ACQUIRE, Fate(late_s=60))
@@ -247,13 +247,13 @@ def test_a_very_late_grant_is_abandoned_too() -> None:
         await world.until(lambda: world.cluster.table.lease_count == 1, within_s=10)
         assert await keep.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("gone", [False, True])
 @pytest.mark.shows("C4")
-def test_a_lease_set_that_is_refused_in_a_retry_keeps_no_name(gone: bool) -> None:
-    async def tell(world: World) -> None:
+def test_acquire_all_rejected_on_retry_keeps_no_lease(gone: bool) -> None:
+    async def scenario(world: World) -> None:
         keep = await world.aio.acquire("keep", lease_time=3, auto_extend=True)
         assert keep is not None
         other = world.another()
@@ -274,4 +274,4 @@ def test_a_lease_set_that_is_refused_in_a_retry_keeps_no_name(gone: bool) -> Non
         await keep.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)

@@ -1,4 +1,4 @@
-"""Closing a coordinator: who is notified, how long it waits, and that it never releases a lease under running work."""
+"""Checks that closing a coordinator notifies holders, waits for them, and never releases a lease that is in use."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.protocol.codes import Op
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import LeaseLostError
-from tests.client.support import World, held, story
+from tests.client.support import World, held, simulate
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("D3")
-def test_a_second_close_shortens_the_limit_of_the_first() -> None:
-    async def tell(world: World) -> None:
+def test_second_close_shortens_timeout_of_first() -> None:
+    async def scenario(world: World) -> None:
         await held(world)
         patient = asyncio.ensure_future(world.aio.close(limit=60))
         await world.advance(1)
@@ -27,41 +27,41 @@ def test_a_second_close_shortens_the_limit_of_the_first() -> None:
         await patient
         assert 2 <= world.now - started < 2.1
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("D3")
-def test_an_error_in_at_close_keeps_no_caller_of_close_waiting() -> None:
+def test_error_in_at_close_does_not_hang_close() -> None:
     def raising() -> None:
         raise SystemExit("at the end")
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         opened = Coordinator(RaftBackend(world.cluster.connector(), env=world.env, at_close=raising))
         await asyncio.wait_for(opened.aio.close(limit=0), 5)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_stopped_client_schedules_no_beat() -> None:
-    async def tell(world: World) -> None:
+def test_stopped_client_schedules_no_timer() -> None:
+    async def scenario(world: World) -> None:
         loop = world.aio._backend.loop
         await world.aio.close(limit=0)
         with mock.patch.object(loop, "post") as post:
-            loop.ensure_beat()
+            loop.schedule_catch_up()
         assert not post.called
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C9")
 def test_close_notifies_the_holder_and_waits_for_its_release() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=3, auto_extend=True)
 
         async def work() -> str:
             await lease.lost.wait_async()
             assert world.cluster.table.lease_count == 1
-            # Longer than the lease, which is renewed while its work ends.
+            # Take longer than the lease time. The lease must be renewed until the work has stopped.
             await world.advance(4)
             assert world.cluster.table.lease_count == 1
             return f"{await lease.release()}"
@@ -75,7 +75,7 @@ def test_close_notifies_the_holder_and_waits_for_its_release() -> None:
         assert world.cluster.table.lease_count == 0
         await world.until(lambda: not world.cluster.conns, within_s=0.1)
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)
 
 
 @pytest.mark.parametrize(
@@ -84,10 +84,10 @@ def test_close_notifies_the_holder_and_waits_for_its_release() -> None:
     ids=["nearly over", "session nearly over", "stalled", "stalled, with a session"],
 )
 @pytest.mark.shows("C9")
-def test_close_waits_for_the_holder_even_if_others_look_at_the_lease(
+def test_close_waits_for_holder_despite_expiry_checks(
     auto_extend: bool, idle_s: float, held_s: float, stalled_s: float
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await (await held(world, lease_time=100, auto_extend=auto_extend)).release()
         await world.advance(idle_s)
         lease = await held(world, lease_time=100, auto_extend=auto_extend)
@@ -108,12 +108,12 @@ def test_close_waits_for_the_holder_even_if_others_look_at_the_lease(
         assert await working is True
         assert world.cluster.table.lease_count == 0
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)
 
 
 @pytest.mark.shows("D3")
-def test_close_never_releases_under_running_work() -> None:
-    async def tell(world: World) -> None:
+def test_close_does_not_release_leases_in_use() -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=30, auto_extend=True)
         plain = await held(world, "plain", lease_time=30)
         started = world.now
@@ -122,11 +122,11 @@ def test_close_never_releases_under_running_work() -> None:
         assert lease.lost.is_set()
         with pytest.raises(LeaseLostError, match="closed"):
             plain.check()
-        # The leases run out by themselves. Nothing was released or abandoned.
+        # The leases are left to expire. Nothing was released or abandoned.
         assert world.cluster.table.lease_count == 2
         assert not {Op.RELEASE, Op.ABANDON} & set(world.cluster.codes())
         assert await lease.release() is False
         assert await lease.extend() is not None
         assert not world.counts()
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)

@@ -1,4 +1,4 @@
-"""Connecting over sockets: the first contact, and every way in which it fails."""
+"""Tests the initial connection over real sockets, and the ways in which it can fail."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoThread
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.support_cluster import free_ports
 
 pytestmark = pytest.mark.fast
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.fast
 
 @contextlib.contextmanager
 def node_at(address: str, secret: Secret = None) -> Iterator[None]:
-    """One node that serves its own table at a socket."""
+    """Run an in-memory node that listens at ``address``."""
     io = IoThread("test-node", RealEnv)
     at = Address.parse(address)
 
@@ -65,7 +65,7 @@ def node_at(address: str, secret: Secret = None) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def no_thread_is_left() -> Iterator[None]:
-    """Each test must end its own I/O threads. Threads of other tests may still run."""
+    """Check that each test stops its own I/O threads, ignoring threads left by other tests."""
 
     def io_threads() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "tenure-io"}
@@ -84,20 +84,20 @@ def use(coordinator: Coordinator) -> None:
 
 
 @pytest.mark.parametrize("secret", [None, "open sesame"])
-def test_over_tcp(secret: str | None) -> None:
+def test_connect_over_tcp(secret: str | None) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with node_at(address, secret.encode() if secret else None):
         use(connect(address, secret=secret))
         use(connect([f"127.0.0.1:{free_ports(1)[0]}", address], secret=secret))
 
 
-def test_over_a_unix_socket(tmp_path: Path) -> None:
+def test_connect_over_unix_socket(tmp_path: Path) -> None:
     address = f"unix:{tmp_path}/s"
     with node_at(address):
         use(connect(address))
 
 
-def test_without_blocking_the_loop() -> None:
+def test_async_connect() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
     async def go() -> None:
@@ -137,7 +137,7 @@ def test_an_unknown_host_name_is_reported() -> None:
 
 @pytest.mark.parametrize(("ours", "theirs"), [("a", "b"), (None, "b"), ("a", None)])
 @pytest.mark.shows("G3", "G6")
-def test_a_wrong_secret_is_reported_at_once_and_never_shown(ours: str | None, theirs: str | None) -> None:
+def test_wrong_secret_fails_fast_and_is_not_revealed(ours: str | None, theirs: str | None) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with node_at(address, f"{theirs}-node-secret".encode() if theirs else None):
         started = time.monotonic()
@@ -188,7 +188,7 @@ def test_bad_arguments_are_refused_before_anything_is_opened() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_restarts_is_found_again(tmp_path: Path) -> None:
+def test_client_reconnects_to_restarted_node(tmp_path: Path) -> None:
     address = f"unix:{tmp_path}/s"
     with node_at(address):
         coordinator = connect(address)
@@ -200,23 +200,23 @@ def test_a_node_that_restarts_is_found_again(tmp_path: Path) -> None:
     coordinator.close()
 
 
-def test_without_waiting_a_program_starts_before_the_nodes_do(caplog: pytest.LogCaptureFixture) -> None:
-    async def tell(world: World) -> None:
-        world.nodes_leave()
+def test_client_can_start_before_nodes(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(world: World) -> None:
+        world.stop_nodes()
         with pytest.raises(Unavailable):
             await world.aio.acquire("job", timeout=1)
         waiting = asyncio.ensure_future(world.aio.acquire("job", wait_time=60, timeout=60))
         await world.until(lambda: "link.no_leader for_s=12 reason=" in caplog.text, within_s=14)
-        world.nodes_return()
+        world.restart_nodes()
         lease = await waiting
         assert lease is not None
         assert "link.leader_back address=" in caplog.text
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_without_waiting_nothing_is_sent_before_the_first_verb() -> None:
+def test_wait_false_defers_connection_to_first_call() -> None:
     port = free_ports(1)[0]
     with (
         connect(f"127.0.0.1:{port}", wait=False, timeout=0.2) as coordinator,

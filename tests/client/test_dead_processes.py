@@ -1,4 +1,7 @@
-"""What the kernel tells of other processes, and clients of systems that do not let them ask. The whole is in ``tests/system``."""
+"""Tests the detection of dead processes, including on systems that forbid it.
+
+The end-to-end tests are in ``tests/system``.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
 from tenure.core.runtime import processes
 from tests.cli.support_cli import environ
 from tests.client.fake_cluster import LOST_REQUEST
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.net.support import run
 from tests.support_cluster import NodeGroup
 from tests.unprivileged import run_as_anybody
@@ -28,7 +31,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems l
 
 FAMILY = """
 import os, subprocess, sys
-from tenure.core.runtime.processes import left_running, origin_of, own_mark
+from tenure.core.runtime.processes import find_running_descendant, origin_of, own_mark
 from tenure.testing import eventually
 mark = own_mark()
 def start(code):
@@ -36,11 +39,11 @@ def start(code):
 child = start("from tenure.core.runtime.processes import own_mark; print(own_mark(), flush=True); input()")
 childs = int(child.stdout.readline())
 origin = origin_of(child.pid)
-assert left_running(childs, origin) == child.pid, "its parent is not its child"
+assert find_running_descendant(childs, origin) == child.pid, "its parent is not its child"
 child.communicate("")
-# An unrelated process that init has just adopted counts, too, until it ends.
-eventually(lambda: left_running(childs, origin) is None, 20.0)
-assert left_running(mark, origin_of(os.getpid())) == os.getpid()
+# An unrelated process that init has just adopted also counts, until it exits.
+eventually(lambda: find_running_descendant(childs, origin) is None, 20.0)
+assert find_running_descendant(mark, origin_of(os.getpid())) == os.getpid()
 """
 LATE = """
 import subprocess
@@ -55,11 +58,11 @@ coordinator = tenure.connect("127.0.0.1:1", wait=False)
 child = subprocess.Popen(["sleep", "60"])
 from tenure.core.runtime.processes import own_mark
 try:
-    assert resource.prlimit(child.pid, resource.RLIMIT_RTTIME)[0] == own_mark() != 0, "started before any other process came"
+    assert resource.prlimit(child.pid, resource.RLIMIT_RTTIME)[0] == own_mark() != 0, "the child was not marked"
 finally:
     child.kill()
 """
-LIAR = """
+FALSE_REPORTER = """
 import select, socket, sys
 from tenure.core.runtime.processes import _MESSAGE, own_mark
 from tests.unprivileged import become_anybody
@@ -81,7 +84,7 @@ print(len(met))
 """
 RUNNING_AWAY = """
 import os, resource, select, sys, time
-from tenure.core.runtime.processes import left_running, origin_of, own_mark
+from tenure.core.runtime.processes import find_running_descendant, origin_of, own_mark
 stop, going_on = os.pipe()
 answer, question = os.pipe()
 if not (first := os.fork()):
@@ -97,7 +100,7 @@ mark = int(os.read(answer, 100))
 origin = origin_of(first)
 until = time.monotonic() + 1
 while time.monotonic() < until:
-    assert left_running(mark, origin), "each process starts the next one and ends"
+    assert find_running_descendant(mark, origin), "each process starts the next one and ends"
 """
 REFUSING = """
 import socket, sys, time
@@ -114,7 +117,7 @@ print(time.monotonic() - began)
 CROWDED = """
 import asyncio, os, resource, subprocess, sys
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.runtime.processes import Neighbours, socket_name
+from tenure.core.runtime.processes import ProcessMonitor, socket_name
 CROWD = '''
 import socket, sys
 crowd = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(100)]
@@ -126,8 +129,9 @@ sys.stdin.read()
 '''
 async def main():
     place = f"tenure-crowd-{os.getpid()}"
-    Neighbours(RealEnv(asyncio.get_running_loop()), place, print)
-    with subprocess.Popen([sys.executable, "-c", CROWD, socket_name(place)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as crowd:
+    ProcessMonitor(RealEnv(asyncio.get_running_loop()), place, print)
+    command = [sys.executable, "-c", CROWD, socket_name(place)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as crowd:
         resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
         await asyncio.to_thread(crowd.stdout.readline)
         assert len(os.listdir("/proc/self/fd")) < 64
@@ -152,22 +156,22 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as met:
     [FAMILY, LATE, ALONE, RUNNING_AWAY],
     ids=["family", "older child", "nobody else there yet", "running away"],
 )
-def test_a_mark_is_carried_by_all_that_a_process_starts(program: str) -> None:
+def test_child_processes_inherit_mark(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], env=environ(), check=True, timeout=60)
 
 
 @pytest.mark.shows("J4")
 @pytest.mark.usefixtures("adopt_orphans")
-def test_processes_that_lost_the_mark_cannot_run_away() -> None:
+def test_unmarked_descendants_are_still_detected() -> None:
     subprocess.run([sys.executable, "-c", RUNNING_AWAY, "unmarked"], env=environ(), check=True, timeout=60)
 
 
 @pytest.mark.shows("J9")
-def test_refused_process_retries_with_growing_pauses() -> None:
+def test_refused_process_retries_with_backoff() -> None:
     place = f"tenure-refuses-{os.getpid()}"
 
     async def work(env: RealEnv) -> None:
-        neighbours = processes.Neighbours(env, place, lambda clients: None)
+        neighbours = processes.ProcessMonitor(env, place, lambda clients: None)
         took_s = float(await asyncio.to_thread(read))
         neighbours.close()
         assert took_s > 0.5
@@ -187,20 +191,20 @@ def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
     polls: int, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     running, died = [None, *[77] * polls], list[object]()
-    monkeypatch.setattr(processes, "left_running", lambda mark, origin: running.pop())
+    monkeypatch.setattr(processes, "find_running_descendant", lambda mark, origin: running.pop())
     env = SimpleNamespace(
         call_later=lambda delay, call, *args: call(*args), on_work_thread=lambda work, then: then(work())
     )
-    witness: Any = object.__new__(processes.Neighbours)
+    witness: Any = object.__new__(processes.ProcessMonitor)
     witness._env, witness._closed, witness._died = env, False, died.append
-    witness._look_for_others(SimpleNamespace(process=76, mark=1, origin=None, clients=[b"a"]), processes._RETRY_S)
+    witness._check_descendants(SimpleNamespace(process=76, mark=1, origin=None, clients=[b"a"]), processes._RETRY_S)
     assert died == [[b"a"]]
     logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == processes.logger.name]
     assert logged == [("WARNING", "witness.waiting process=76 running=77")] * warnings
 
 
 @pytest.mark.shows("J9")
-def test_crowd_of_neighbours_leaves_descriptors_to_the_program() -> None:
+def test_many_watchers_do_not_exhaust_file_descriptors() -> None:
     subprocess.run([sys.executable, "-c", CROWDED], env=environ(), check=True, timeout=60)
 
 
@@ -208,19 +212,21 @@ def test_crowd_of_neighbours_leaves_descriptors_to_the_program() -> None:
 @pytest.mark.parametrize(
     ("text", "on"), [("0", False), ("false", False), ("No", False), (" OFF\r", False), ("yes", True), ("", True)]
 )
-def test_witness_switch_is_read_like_all_others(monkeypatch: pytest.MonkeyPatch, text: str, on: bool) -> None:
+def test_witness_variable_accepts_boolean_values(monkeypatch: pytest.MonkeyPatch, text: str, on: bool) -> None:
     monkeypatch.setenv("TENURE_WITNESS", text)
-    assert processes.can_meet() == on
+    assert processes.can_monitor() == on
 
 
 @pytest.mark.shows("J11")
-def test_unknown_value_of_the_witness_switch_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_witness_variable_rejects_unknown_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_WITNESS", "never")
-    with pytest.raises(tenure.UsageError, match="TENURE_WITNESS 'never'"):
+    with pytest.raises(tenure.UsageError, match="TENURE_WITNESS must be a boolean, got 'never'"):
         tenure.connect("127.0.0.1:1", wait=False)
 
 
-def test_a_client_works_where_it_may_not_meet_others(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_works_when_witness_socket_is_forbidden(
+    tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*_: Any) -> None:
         raise PermissionError("Operation not permitted")
 
@@ -235,14 +241,14 @@ def test_a_client_works_where_it_may_not_meet_others(tenure_group: NodeGroup, mo
 
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("user", ["another", "the same"])
-def test_only_processes_of_the_same_user_are_believed(tenure_group: NodeGroup, user: str) -> None:
+def test_death_reports_are_accepted_only_from_same_user(tenure_group: NodeGroup, user: str) -> None:
     if user == "another" and os.geteuid() != 0:
         pytest.skip("only the superuser can become another user")
     with tenure.connect(tenure_group.endpoints) as holder, tenure.connect(tenure_group.endpoints) as other:
         lease = holder.acquire("job", lease_time=60.0)
         assert lease is not None
         cluster = holder.status().cluster_id
-        assert run_as_anybody(LIAR, cluster, raft_of(holder)._id.hex(), user) != "0\n"
+        assert run_as_anybody(FALSE_REPORTER, cluster, raft_of(holder)._id.hex(), user) != "0\n"
         taken = other.acquire("job", wait_time=2.0)
         assert (taken is None) == (user == "another")
         if taken is None:
@@ -251,7 +257,7 @@ def test_only_processes_of_the_same_user_are_believed(tenure_group: NodeGroup, u
             taken.release()
 
 
-def test_end_of_a_process_is_seen_where_python_lacks_pidfd_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_exit_is_detected_without_pidfd_open(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         assert not processes._has_ended(child.pid)
@@ -259,7 +265,7 @@ def test_end_of_a_process_is_seen_where_python_lacks_pidfd_open(monkeypatch: pyt
         processes.open_process(child.pid)
 
 
-def test_sibling_that_started_just_before_a_process_is_not_its_work() -> None:
+def test_earlier_sibling_is_not_mistaken_for_descendant() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as sibling:
         origin = processes.origin_of(sibling.pid)
         assert origin._replace(process=sibling.pid + 1).came_after(sibling.pid, origin.started)
@@ -267,35 +273,35 @@ def test_sibling_that_started_just_before_a_process_is_not_its_work() -> None:
         assert not origin._replace(process=sibling.pid + 30_000).came_after(sibling.pid, origin.started)
 
 
-def test_others_need_not_remember_clients_that_were_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_clients_are_not_announced_to_new_watchers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "_DYING_S", 0.01)
     monkeypatch.setattr(processes, "own_mark", lambda: 1)
 
     async def work(env: RealEnv) -> None:
         place = f"tenure-test-{os.getpid()}"
 
-        def opened(client_id: bytes) -> processes.Neighbours:
-            made = processes.Neighbours(env, place, lambda clients: None)
+        def opened(client_id: bytes) -> processes.ProcessMonitor:
+            made = processes.ProcessMonitor(env, place, lambda clients: None)
             made.register(client_id.ljust(16))
             return made
 
-        async def told(*expected: bytes) -> None:
+        async def notified(*expected: bytes) -> None:
             command = [sys.executable, "-c", NEWCOMER, processes.socket_name(place)]
             while {*(await asyncio.to_thread(subprocess.check_output, command)).split()} != set(expected):
                 pass
 
         first, second, third = map(opened, (b"first", b"second", b"third"))
-        await told(b"first", b"second", b"third")
+        await notified(b"first", b"second", b"third")
         second.close()
-        await told(b"first", b"third")
+        await notified(b"first", b"third")
         first.close()
-        await told(b"third")
+        await notified(b"third")
         third.close()
 
     run(work)
 
 
-def test_a_process_with_more_than_a_thousand_open_files_sees_who_runs() -> None:
+def test_detection_works_with_high_descriptor_numbers() -> None:
     many = "import os\nfrom tenure.cluster.platform.sockets import allow_descriptors\nallow_descriptors(2000)\n"
     many += "files = [os.dup(1) for _ in range(1100)]\n"
     done = subprocess.run(
@@ -305,12 +311,12 @@ def test_a_process_with_more_than_a_thousand_open_files_sees_who_runs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_witness_that_first_dials_the_dead_node_goes_on_at_once(seed: int) -> None:
-    async def tell(world: World) -> None:
+def test_witness_skips_dead_node_without_backoff(seed: int) -> None:
+    async def scenario(world: World) -> None:
         await world.advance(60)
         world.cluster.always(Op.NODE_ENDED, LOST_REQUEST)
         world.cluster.kill(world.cluster.leader)
         raft_of(world.coordinator).witness._report([BOOT_KEY_PREFIX.ljust(16, b"k")])
         assert await world.until(lambda: world.cluster.of(Op.NODE_ENDED)) < 0.05
 
-    story(tell, seed=seed, leaks=False)
+    simulate(scenario, seed=seed, leaks=False)

@@ -1,4 +1,4 @@
-"""Requests are overdue at their deadlines, whatever deadline is set while another one is met."""
+"""Checks that requests time out on schedule, even when a timeout callback sets a new deadline."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ pytestmark = pytest.mark.fast
 
 
 class Item(Request):
-    """Sets a new deadline, ``again_s`` later, when it is overdue."""
+    """A request that extends its deadline by ``again_s`` when it first times out."""
 
     def __init__(self, again_s: float = 0.0) -> None:
         self.again_s = again_s
         self.due_at: list[float] = []
 
 
-def played(dated: list[tuple[float, Item]], until_s: float) -> None:
+def run_deadlines(dated: list[tuple[float, Item]], until_s: float) -> None:
     world = SimWorld(random.Random(1))
     loop, env = world.loop, world.host("me").env()
     start_s = env.clock()
@@ -43,7 +43,7 @@ def played(dated: list[tuple[float, Item]], until_s: float) -> None:
 @pytest.mark.parametrize("again_s", [0.0, 0.1, 60.0])
 def test_a_postponed_deadline_does_not_hide_earlier_ones(again_s: float) -> None:
     first, second, third = Item(again_s), Item(), Item()
-    played([(1.0, first), (1.5, second), (2.0, third)], 70.0)
+    run_deadlines([(1.0, first), (1.5, second), (2.0, third)], 70.0)
     assert len(first.due_at) == (2 if again_s else 1)
     for item, expected in ((first, 1.0), (second, 1.5), (third, 2.0)):
         assert expected <= item.due_at[0] <= expected + 2 * RESOLUTION_S

@@ -1,4 +1,4 @@
-"""Exported and resumed leases when replies are lost, callers give up, or nobody answers."""
+"""Tests exporting and resuming leases with lost replies, cancellations and outages."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from tenure.cluster.protocol.codes import Op
 from tenure.core.errors import Indeterminate, LeaseLostError, LossReason, Unavailable
 from tenure.core.lease import AsyncLease
 from tests.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
-from tests.client.support import World, held, outcome_of, story
+from tests.client.support import World, held, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
 
 def holder(world: World) -> int:
-    """The token under which the name is held; 0: it is free."""
+    """Return the token of the current holder, or 0 if the lock is free."""
     rows = world.cluster.table.rows(b"job", world.cluster.stamp())
     return rows[0][2] if rows else 0
 
 
 @pytest.mark.parametrize("fate", [SEVERED_AFTER, SEVERED_BEFORE])
 @pytest.mark.shows("I5")
-def test_a_lost_reply_costs_a_retry_and_no_lease(fate: Fate) -> None:
-    async def tell(world: World) -> None:
+def test_handover_survives_lost_reply(fate: Fate) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=60, auto_extend=True)
         world.cluster.once(Op.HAND_OVER, fate)
         text = await lease.export()
@@ -36,13 +36,13 @@ def test_a_lost_reply_costs_a_retry_and_no_lease(fate: Fate) -> None:
         assert len(world.cluster.of(Op.HAND_OVER)) == 4
         assert await resumed.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(("fate", "error"), [(LOST_REPLY, Indeterminate), (LOST_REQUEST, Indeterminate)])
-def test_an_export_without_an_answer_frees_the_name(fate: Fate, error: type[Exception]) -> None:
-    async def tell(world: World) -> None:
-        # It keeps the session of the exported lease alive.
+def test_timed_out_export_frees_lease(fate: Fate, error: type[Exception]) -> None:
+    async def scenario(world: World) -> None:
+        # This lease keeps the exported lease's session alive.
         other = await held(world, "other", auto_extend=True)
         lease = await held(world, auto_extend=True)
         world.cluster.always(Op.HAND_OVER, fate)
@@ -52,11 +52,11 @@ def test_an_export_without_an_answer_frees_the_name(fate: Fate, error: type[Exce
         await world.until(lambda: not holder(world))
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_resumption_that_does_not_happen_leaves_the_text_valid() -> None:
-    async def tell(world: World) -> None:
+def test_unapplied_resume_can_be_retried() -> None:
+    async def scenario(world: World) -> None:
         text = await (await held(world)).export()
         world.cluster.lead("")
         with pytest.raises(Unavailable):
@@ -65,11 +65,11 @@ def test_a_resumption_that_does_not_happen_leaves_the_text_valid() -> None:
         lease = await world.aio.resume(text)
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_resumption_that_may_have_happened_frees_the_name() -> None:
-    async def tell(world: World) -> None:
+def test_indeterminate_resume_frees_lease() -> None:
+    async def scenario(world: World) -> None:
         text = await (await held(world)).export()
         rule = world.cluster.always(Op.HAND_OVER, LOST_REPLY)
         with pytest.raises(Indeterminate, match="undoing"):
@@ -80,14 +80,14 @@ def test_a_resumption_that_may_have_happened_frees_the_name() -> None:
             await world.aio.resume(text)
         assert over.value.reason == LossReason.NOT_HELD
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("verb", ["export", "resume"])
 @pytest.mark.parametrize("after_s", [0.0, 0.0005, 0.0015, 0.0025])
 @pytest.mark.shows("rule 5")
 def test_a_cancelled_caller_leaves_no_lease(verb: str, after_s: float) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
         calls: dict[str, Coroutine[Any, Any, object]] = {"export": lease.export()}
         if verb == "resume":
@@ -99,25 +99,25 @@ def test_a_cancelled_caller_leaves_no_lease(verb: str, after_s: float) -> None:
         if isinstance(outcome, AsyncLease):
             await outcome.release()
         if isinstance(outcome, BaseException) and holder(world) and verb == "resume" and after_s == 0:
-            return  # Nothing was sent: the text is still valid.
+            return  # Nothing was sent, so the exported string is still valid.
         if not isinstance(outcome, str):
             await world.until(lambda: not holder(world))
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_late_answer_brings_no_lease() -> None:
-    async def tell(world: World) -> None:
+def test_resume_reply_after_expiry_is_indeterminate() -> None:
+    async def scenario(world: World) -> None:
         text = await (await held(world, lease_time=1)).export()
         world.cluster.once(Op.HAND_OVER, Fate(late_s=1.5))
         with pytest.raises(Indeterminate):
             await world.aio.resume(text)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_an_operator_ends_an_exported_lease() -> None:
-    async def tell(world: World) -> None:
+def test_exported_lease_can_be_revoked() -> None:
+    async def scenario(world: World) -> None:
         text = await (await held(world)).export()
         world.cluster.apply([int(Op.REVOKE), b"job", None, False])
         with pytest.raises(LeaseLostError) as over:
@@ -125,11 +125,11 @@ def test_an_operator_ends_an_exported_lease() -> None:
         assert over.value.reason == LossReason.REVOKED
         await world.until(lambda: not holder(world))
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_resumed_lease_lasts_while_its_work_ends() -> None:
-    async def tell(world: World) -> None:
+def test_resumed_lease_is_renewed_during_close() -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.resume(await (await held(world, lease_time=1, auto_extend=True)).export())
         closing = asyncio.ensure_future(world.aio.close(limit=10))
         await world.advance(5)
@@ -139,4 +139,4 @@ def test_a_resumed_lease_lasts_while_its_work_ends() -> None:
         await closing
         assert not holder(world)
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)

@@ -1,4 +1,4 @@
-"""A holder never believes in its lease longer than the cluster does, whatever is late, lost or repeated."""
+"""Checks that a holder's deadline is never later than the cluster's, despite late, lost or repeated messages."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ from tenure.core.lease_state import MARGIN_S
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.values import Extended, NotHeld, Unknown
 from tests.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 
 pytestmark = pytest.mark.fast
 
 
-def believed(sent_at: float, seconds: float) -> float:
+def local_end(sent_at: float, seconds: float) -> float:
     return sent_at + seconds * (1 - CLOCK_DRIFT) - MARGIN_S
 
 
-async def met(world: World) -> None:
-    """Connect first, so that later frames leave at once."""
+async def connect_first(world: World) -> None:
+    """Connect first, so that later requests are sent without delay."""
     await world.aio.state("anything")
 
 
 @pytest.mark.shows("I8")
-def test_a_grant_counts_from_the_moment_it_was_sent() -> None:
-    async def tell(world: World) -> None:
-        await met(world)
+def test_deadline_counts_from_request_send_time() -> None:
+    async def scenario(world: World) -> None:
+        await connect_first(world)
         world.cluster.always(Op.ACQUIRE, Fate(late_s=1.5))
         sent_at = world.now
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         assert world.now >= sent_at + 1.5
-        assert lease.remaining() == pytest.approx(believed(sent_at, 10) - world.now, abs=0.0005)
-        # The lease ends for its holder before it ends for the cluster.
+        assert lease.remaining() == pytest.approx(local_end(sent_at, 10) - world.now, abs=0.0005)
+        # The lease expires for its holder before it expires in the cluster.
         assert world.now + lease.remaining() < world.cluster.seen[-1].at + 10
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
 def test_a_repeated_reply_does_not_move_the_deadline() -> None:
-    async def tell(world: World) -> None:
-        await met(world)
+    async def scenario(world: World) -> None:
+        await connect_first(world)
         world.cluster.once(Op.ACQUIRE, SEVERED_AFTER)
         lease = await world.aio.acquire("job", lease_time=10)
         first, *_, again = world.cluster.of(Op.ACQUIRE)
@@ -57,13 +57,13 @@ def test_a_repeated_reply_does_not_move_the_deadline() -> None:
         assert world.now + lease.remaining() <= granted_at + 10
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
 def test_a_wait_longer_than_the_lease_still_gives_a_full_lease() -> None:
-    async def tell(world: World) -> None:
-        await met(world)
+    async def scenario(world: World) -> None:
+        await connect_first(world)
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=5.3)
         lease = await world.aio.acquire("job", lease_time=1, wait_time=20)
@@ -77,97 +77,97 @@ def test_a_wait_longer_than_the_lease_still_gives_a_full_lease() -> None:
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_the_grant_of_a_waiting_acquisition_counts_from_the_last_ping() -> None:
-    async def tell(world: World) -> None:
-        await met(world)
+    async def scenario(world: World) -> None:
+        await connect_first(world)
         other = world.another()
         await other.aio.acquire("job", lease_time=3)
         lease = await world.aio.acquire("job", lease_time=60, wait_time=20)
         assert lease is not None
         ping = [request for request in world.cluster.of(Op.PING) if request.conn.hello.node_id == "me"][-1]
-        assert world.now + lease.remaining() == pytest.approx(believed(ping.at - world.cluster.delay_s, 60), abs=0.002)
+        assert world.now + lease.remaining() == pytest.approx(local_end(ping.at - world.cluster.delay_s, 60), abs=0.002)
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A5")
 def test_lost_is_set_at_the_deadline() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=1)
         assert lease is not None
         end = world.now + lease.remaining()
-        told: list[float] = []
-        lease.lost.on_set(lambda: told.append(world.now))
+        notified: list[float] = []
+        lease.lost.on_set(lambda: notified.append(world.now))
         assert await lease.lost.wait_async()
-        assert told == [pytest.approx(end, abs=0.002)]
+        assert notified == [pytest.approx(end, abs=0.002)]
         assert world.now >= end
         assert (lease.confidence, lease.remaining(), lease.lost.is_set()) == ("lost", 0.0, True)
         with pytest.raises(LeaseLostError, match="'job'"):
             lease.check()
         assert await lease.release() is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("B2")
-def test_every_look_reads_the_clock() -> None:
-    async def tell(world: World) -> None:
+def test_lease_status_reads_clock_on_every_access() -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=60)
         assert lease is not None
         assert not lease.lost.is_set()
-        # The machine slept, so no timer ran and no reply came.
+        # Simulate a suspended machine, on which no timer fires and no reply arrives.
         world.machine.jump(60)
         assert lease.confidence == "lost"
         assert lease.lost.is_set()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("B2")
 def test_a_paused_process_learns_of_the_loss_when_it_continues() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=600)
         session_lease = await world.aio.acquire("other", lease_time=600, auto_extend=True)
         assert lease is not None
         assert session_lease is not None
-        told: list[str] = []
-        lease.lost.on_set(lambda: told.append("own"))
-        session_lease.lost.on_set(lambda: told.append("session"))
+        notified: list[str] = []
+        lease.lost.on_set(lambda: notified.append("own"))
+        session_lease.lost.on_set(lambda: notified.append("session"))
         world.machine.jump(700)
-        took = await world.until(lambda: len(told) == 2)
+        took = await world.until(lambda: len(notified) == 2)
         assert took < 1.0
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("auto_extend", [False, True])
 @pytest.mark.shows("I8")
 def test_a_holder_that_slept_through_part_of_its_lease_is_notified_in_time(auto_extend: bool) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=60, auto_extend=auto_extend)
         assert lease is not None
         end = world.now + 60
-        told: list[float] = []
-        lease.lost.on_set(lambda: told.append(world.now))
-        world.nodes_leave()
+        notified: list[float] = []
+        lease.lost.on_set(lambda: notified.append(world.now))
+        world.stop_nodes()
         await world.advance(1)
         world.machine.jump(45)
         await world.advance(20)
-        assert told, "its time is over, and nobody told it"
-        assert told[0] < end
+        assert notified, "the lease expired without notifying its holder"
+        assert notified[0] < end
 
-    story(tell, leaks=False)
+    simulate(scenario, leaks=False)
 
 
 @pytest.mark.shows("I4")
 def test_an_extension_moves_the_deadline_and_keeps_the_token() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         token = lease.token
@@ -175,19 +175,19 @@ def test_an_extension_moves_the_deadline_and_keeps_the_token() -> None:
         sent_at = world.now
         outcome = await lease.extend(20)
         assert isinstance(outcome, Extended)
-        assert outcome.remaining == lease.remaining() == pytest.approx(believed(sent_at, 20) - world.now, abs=0.001)
+        assert outcome.remaining == lease.remaining() == pytest.approx(local_end(sent_at, 20) - world.now, abs=0.001)
         assert lease.token == token
         # A shorter extension does not shorten the lease.
         assert isinstance(await lease.extend(1), Extended)
-        assert lease.remaining() == pytest.approx(believed(sent_at, 20) - world.now, abs=0.001)
+        assert lease.remaining() == pytest.approx(local_end(sent_at, 20) - world.now, abs=0.001)
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_an_extension_with_a_lost_reply_does_not_move_the_deadline() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         before = world.now + lease.remaining()
@@ -196,12 +196,12 @@ def test_an_extension_with_a_lost_reply_does_not_move_the_deadline() -> None:
         assert world.now + lease.remaining() == pytest.approx(before)
         await lease.release()
 
-    story(tell, timeout=2.0)
+    simulate(scenario, timeout=2.0)
 
 
 @pytest.mark.shows("C1")
 def test_a_late_extension_does_not_revive_a_lost_lease() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=1)
         assert lease is not None
         await world.advance(0.5)
@@ -211,13 +211,13 @@ def test_a_late_extension_does_not_revive_a_lost_lease() -> None:
         await world.advance(1.0)
         assert lease.confidence == "lost"
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("answer", [[int(Status.NOT_HELD)], [int(Status.REVOKED), 5000]])
 @pytest.mark.shows("A5")
-def test_a_refused_extension_is_a_loss_at_once(answer: list[int]) -> None:
-    async def tell(world: World) -> None:
+def test_rejected_extension_loses_lease_immediately(answer: list[int]) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         world.cluster.once(Op.EXTEND, Fate(answer=answer))
@@ -226,12 +226,12 @@ def test_a_refused_extension_is_a_loss_at_once(answer: list[int]) -> None:
         assert len(world.cluster.of(Op.EXTEND)) == 1
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A7")
 def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.LogCaptureFixture) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         with caplog.at_level(logging.WARNING, "tenure"):
@@ -246,7 +246,7 @@ def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.Log
             assert len(caplog.records) == 2
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
@@ -270,7 +270,7 @@ def test_the_log_of_sent_frames_is_bounded_and_never_too_late() -> None:
 @pytest.mark.parametrize("after_s", [0.0005, 0.004, 0.008, 0.012, 0.018])
 @pytest.mark.shows("C1")
 def test_an_extension_at_the_deadline_does_not_revive_the_lease(after_s: float) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=1)
         assert lease is not None
         await world.advance(0.5)
@@ -282,4 +282,4 @@ def test_an_extension_at_the_deadline_does_not_revive_the_lease(after_s: float) 
         assert lease.lost.is_set()
         assert lease.remaining() == 0.0
 
-    story(tell)
+    simulate(scenario)

@@ -1,4 +1,4 @@
-"""Replies that are larger than any request: many holders with as much metadata as allowed."""
+"""Tests replies that exceed the request size limit, using many holders with maximum-size metadata."""
 
 from __future__ import annotations
 

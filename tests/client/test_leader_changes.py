@@ -1,4 +1,4 @@
-"""The connection to the raft leader: the client follows the leader, and leaves nodes that are silent, stop, or send garbage."""
+"""Checks that the client follows the Raft leader, and drops nodes that hang, stop or send invalid data."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import AuthenticationError, Indeterminate, Unavailable
 from tests.client.fake_cluster import Fate
-from tests.client.support import World, outcome_of, story
+from tests.client.support import World, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("push", [True, False])
 def test_the_client_follows_the_raft_leader(push: bool) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         world.cluster.lead("n3:1", push=push)
@@ -25,16 +25,16 @@ def test_the_client_follows_the_raft_leader(push: bool) -> None:
         assert await lease.release() is True
         assert world.now - started < 0.3
         assert world.cluster.of(Op.RELEASE)[-1].address == "n3:1"
-        # One connection, to the node that leads.
+        # Only the connection to the leader remains.
         await world.advance(0.1)
         assert [conn.address for conn in world.cluster.conns] == ["n3:1"]
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A4")
 def test_the_client_finds_the_next_leader_after_a_kill() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         world.cluster.kill("n1:1")
@@ -42,20 +42,20 @@ def test_the_client_finds_the_next_leader_after_a_kill() -> None:
         started = world.now
         other = await world.aio.acquire("other", lease_time=10)
         assert other is not None
-        # The scout names the new leader, so the client waits for no timer.
+        # The connected follower announces the new leader, so the client does not wait for a timer.
         assert 0.8 <= world.now - started < 0.95
         assert lease.confidence == "held"
         assert await lease.release() is True
         assert await other.release() is True
         assert world.cluster.most_dials <= 2
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.shows("H10")
-def test_a_silent_leaders_successor_is_found_about_as_soon_as_after_a_kill(seed: int) -> None:
-    async def tell(world: World) -> None:
+def test_client_quickly_finds_successor_of_unresponsive_leader(seed: int) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.silent.add("n1:1")
         world.env.call_later(0.5, world.cluster.lead, "n2:1")
@@ -65,13 +65,13 @@ def test_a_silent_leaders_successor_is_found_about_as_soon_as_after_a_kill(seed:
         assert world.now - started < 1.0
         await lease.release()
 
-    story(tell, seed=seed)
+    simulate(scenario, seed=seed)
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.shows("H10")
-def test_no_lease_of_three_seconds_is_lost_with_a_silent_leader(seed: int) -> None:
-    async def tell(world: World) -> None:
+def test_short_lease_survives_unresponsive_leader(seed: int) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=3, auto_extend=True)
         assert lease is not None
         await world.advance(seed * 0.13)
@@ -81,12 +81,12 @@ def test_no_lease_of_three_seconds_is_lost_with_a_silent_leader(seed: int) -> No
         assert lease.confidence == "held"
         await lease.release()
 
-    story(tell, seed=seed)
+    simulate(scenario, seed=seed)
 
 
 @pytest.mark.shows("H10")
-def test_a_leader_that_is_only_slow_is_kept() -> None:
-    async def tell(world: World) -> None:
+def test_client_stays_connected_to_slow_leader() -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=30)
         assert lease is not None
         (mine,) = world.cluster.conns
@@ -95,14 +95,14 @@ def test_a_leader_that_is_only_slow_is_kept() -> None:
         world.cluster.silent.clear()
         assert await lease.release() is True
         assert world.cluster.conns == [mine]
-        # The client asked the other nodes only now and then.
+        # The client tried the other nodes only occasionally.
         assert len(world.cluster.dialled) < 20
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_a_leader_that_stays_silent_is_left_also_when_nobody_else_leads() -> None:
-    async def tell(world: World) -> None:
+def test_client_drops_unresponsive_leader_without_successor() -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.silent.add("n1:1")
         asking = asyncio.ensure_future(world.aio.acquire("job", lease_time=30, timeout=10))
@@ -113,11 +113,11 @@ def test_a_leader_that_stays_silent_is_left_also_when_nobody_else_leads() -> Non
         assert lease is not None
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_the_client_watches_its_connection_while_it_holds_a_lease() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=60)
         assert lease is not None
         world.cluster.silent.add("n1:1")
@@ -129,19 +129,19 @@ def test_the_client_watches_its_connection_while_it_holds_a_lease() -> None:
         # Without a lease or a request, the client sends nothing.
         assert len(world.cluster.of(Op.PING)) <= before + 1
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.shows("A4")
-def test_a_new_caller_ends_the_long_pause_of_background_requests(seed: int) -> None:
-    async def tell(world: World) -> None:
+def test_new_call_cuts_backoff_short(seed: int) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=600)
         assert lease is not None
         for address in world.cluster.addresses:
             world.cluster.kill(address)
         await world.advance(0.1)
-        # The request goes on in the background, where the client connects only every few seconds.
+        # The release continues in the background, where the client retries only every few seconds.
         assert isinstance(await outcome_of(lease.release()), Unavailable | Indeterminate)
         await world.advance(30)
         world.cluster.up.update(world.cluster.addresses)
@@ -152,17 +152,17 @@ def test_a_new_caller_ends_the_long_pause_of_background_requests(seed: int) -> N
         assert world.now - started < 0.5
         await other.release()
 
-    story(tell, seed=seed, timeout=1)
+    simulate(scenario, seed=seed, timeout=1)
 
 
 def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.up.clear()
         with pytest.raises(Unavailable, match=r"n1:1: n1:1: connection refused") as caught:
             await world.aio.acquire("job", timeout=1)
         assert all(address in str(caught.value) for address in world.cluster.addresses)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -171,10 +171,8 @@ def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
     [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)],
     ids=["stops", "knows no successor"],
 )
-def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new_one(
-    answer: list[Any], within_s: float, seed: int
-) -> None:
-    async def tell(world: World) -> None:
+def test_backoff_is_reset_for_each_leader_change(answer: list[Any], within_s: float, seed: int) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         for successor in ("n2:1", "n2:1", "n2:1", "n3:1"):
             await world.advance(60)
@@ -187,7 +185,7 @@ def test_a_client_that_has_run_for_long_leaves_a_raft_leader_as_quickly_as_a_new
             assert world.now - started < within_s
             await lease.release()
 
-    story(tell, seed=seed)
+    simulate(scenario, seed=seed)
 
 
 GARBAGE = {
@@ -202,7 +200,7 @@ GARBAGE = {
 @pytest.mark.parametrize("raw", GARBAGE.values(), ids=GARBAGE.keys())
 @pytest.mark.shows("G5")
 def test_garbage_ends_only_the_connection(raw: bytes) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
         assert lease is not None
         conn = world.cluster.conns[0]
@@ -210,12 +208,12 @@ def test_garbage_ends_only_the_connection(raw: bytes) -> None:
         await world.until(lambda: not conn.open)
         assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("E4")
 def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=60)
         assert lease is not None
         for address in world.cluster.addresses:
@@ -230,12 +228,12 @@ def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
         assert lease.lost.is_set()
         assert (await world.aio.state("job")).waiters == 0
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("E4")
 def test_a_session_is_opened_by_the_new_cluster_if_the_old_one_is_gone() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         for address in world.cluster.addresses:
             world.cluster.kill(address)
@@ -251,30 +249,30 @@ def test_a_session_is_opened_by_the_new_cluster_if_the_old_one_is_gone() -> None
         assert lease.confidence == "held", "it is renewed"
         assert await lease.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("G6")
 def test_a_refusal_by_all_nodes_keeps_its_error_type() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         for address in world.cluster.addresses:
             world.cluster.errors[address] = AuthenticationError("different secrets", "check it")
         found = await outcome_of(world.aio.acquire("job", timeout=1))
         assert isinstance(found, AuthenticationError)
         assert found.applied == "no"
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_the_next_ping_reveals_a_lost_reply() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=60)
         assert blocker is not None
         waiting = asyncio.ensure_future(world.aio.acquire("job", lease_time=60, wait_time=30))
         await world.advance(2)
         (mine,) = [conn for conn in world.cluster.conns if conn.hello.node_id == "me"]
-        # For a while, replies get lost silently.
+        # Silently drop replies for a while.
         deliver, mine._deliver = mine._deliver, lambda data: None  # type: ignore[method-assign]
         await blocker.release()
         await world.advance(1.0)
@@ -289,13 +287,13 @@ def test_the_next_ping_reveals_a_lost_reply() -> None:
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.slow
 @pytest.mark.shows("G5")
 def test_many_waiting_requests_do_not_overload_the_node() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = world.another()
         blocker = await other.aio.acquire("job", lease_time=600)
         assert blocker is not None
@@ -326,4 +324,4 @@ def test_many_waiting_requests_do_not_overload_the_node() -> None:
         await blocker.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)

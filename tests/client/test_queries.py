@@ -1,4 +1,4 @@
-"""Snapshots for people: states, lists of leases, status. And an operator's revocation."""
+"""Tests the queries for lease state, lease listings and cluster status, as well as ``revoke``."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
 from tenure.core.errors import ProtocolError, Unavailable, UsageError
 from tenure.core.values import LeaderGroupState, LeaderState
 from tests.client.fake_cluster import LOST_REPLY, Fate
-from tests.client.support import World, outcome_of, story
+from tests.client.support import World, outcome_of, simulate
 
 pytestmark = pytest.mark.fast
 
 
 def test_the_state_of_a_name() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         assert await world.aio.state("job") == LeaderState("job", "job", "free", None, 0)
         lease = await world.aio.acquire("job", lease_time=10, node_id="worker-1")
         assert lease is not None
@@ -33,12 +33,12 @@ def test_the_state_of_a_name() -> None:
         assert (wall - state.leader.acquired_at).total_seconds() == pytest.approx(4, abs=0.01)
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("F1")
 def test_the_state_of_a_group() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         assert await world.aio.group_state("job") == LeaderGroupState("job", "job", None, 0, None, (), 0)
         leases = [await world.aio.acquire("job", max_leaders=4, lease_time=10) for _ in range(3)]
         fourth = await world.aio.acquire("job", max_leaders=3, lease_time=10)
@@ -50,11 +50,11 @@ def test_the_state_of_a_group() -> None:
             assert lease is not None
             await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_occupied_slot_without_leader_is_not_available() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", max_leaders=2, lease_time=10, min_lease_time=10)
         assert lease is not None
         await lease.release()
@@ -63,11 +63,11 @@ def test_an_occupied_slot_without_leader_is_not_available() -> None:
         assert (await world.aio.state("job")).status == "free"
         assert [info async for info in world.aio.leases()] == []
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_leases_come_page_by_page_without_gaps_or_repeats() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         count = LEASES_PAGE_MAX + 50
         for n in range(count):
             world.cluster.apply([1, n.to_bytes(16, "big"), b"job/%06d" % n, 60_000, 1, 0, 0, b"me", b'{"n":1}'])
@@ -83,13 +83,13 @@ def test_leases_come_page_by_page_without_gaps_or_repeats() -> None:
         with pytest.raises(UsageError):
             world.aio.leases("-")
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_listing_is_complete_when_the_raft_leader_changes() -> None:
-    """The next one must sort its leases first."""
+    """The new leader has to sort its leases before it can continue the listing."""
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         count = 3 * LEASES_PAGE_MAX
         for n in range(count):
             world.cluster.apply([1, n.to_bytes(16, "big"), b"job/%06d" % n, 60_000, 1, 0, 0, b"me", b""])
@@ -103,11 +103,11 @@ def test_a_listing_is_complete_when_the_raft_leader_changes() -> None:
                 world.cluster.lead(world.cluster.addresses[1])
         assert names == [f"job/{n:06}" for n in range(count)]
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_status_is_answered_without_a_raft_leader() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.lead("")
         status = await world.aio.status()
         assert status.node_id in world.cluster.addresses
@@ -115,20 +115,20 @@ def test_status_is_answered_without_a_raft_leader() -> None:
         with pytest.raises(Unavailable):
             await world.aio.state("job", timeout=0.5)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_members_come_from_the_raft_leader() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         for leader in world.cluster.addresses[1], world.cluster.addresses[2], world.cluster.addresses[0]:
-            # Nobody tells the client, which still knows the old raft leader.
+            # Change the leader without notifying the client.
             world.cluster.leader = leader
             found = {member.node_id: member.role for member in await world.aio.members.list()}
             assert found == {
                 address: "leader" if address == leader else "follower" for address in world.cluster.addresses
             }
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
@@ -144,27 +144,27 @@ def test_members_come_from_the_raft_leader() -> None:
     ],
 )
 def test_a_malformed_reply_is_an_error(code: int, answer: list[object]) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.cluster.always(code, Fate(answer=answer))
         asked = world.aio.status() if code == Op.STATUS else world.aio.state("job")
         assert isinstance(await outcome_of(asked), ProtocolError)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_read_without_a_reply_is_unavailable_not_indeterminate() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.aio.state("job")
         world.cluster.always(Op.STATE, LOST_REPLY)
         with pytest.raises(Unavailable) as caught:
             await world.aio.state("job", timeout=1)
         assert caught.value.applied == "no"
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_revoke() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=60)
         assert lease is not None
         assert await world.aio.revoke("job") == 1
@@ -172,7 +172,9 @@ def test_revoke() -> None:
         assert [info.revoked async for info in world.aio.leases()] == [True]
         assert await world.aio.revoke("job", 0, force=True) == 1
         assert world.cluster.of(Op.REVOKE)[-1].op == [7, b"job", 0, True]
-        world.cluster.once(Op.REVOKE, Fate(answer=[int(Status.BAD_REQUEST), "revoking needs the admin role"]))
+        world.cluster.once(
+            Op.REVOKE, Fate(answer=[int(Status.BAD_REQUEST), "revoking a lease requires the admin role"])
+        )
         with pytest.raises(UsageError, match="admin role"):
             await world.aio.revoke("job")
         for bad in (-1, True, "0"):
@@ -180,4 +182,4 @@ def test_revoke() -> None:
                 await world.aio.revoke("job", bad)  # type: ignore[arg-type]
         assert await lease.release() is False
 
-    story(tell)
+    simulate(scenario)

@@ -1,4 +1,4 @@
-"""Releasing a lease: once, reliably, never a successor's, and never under running work."""
+"""Checks that a release is reliable, happens only once, and never frees the next holder's lease."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tenure.cluster.protocol.codes import Op
 from tenure.core.errors import Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Outcome
 from tests.client.fake_cluster import LOST_REPLY, Fate
-from tests.client.support import World, armed, held, outcome_of, story
+from tests.client.support import World, held, outcome_of, scheduled_timers, simulate
 
 pytestmark = pytest.mark.fast
 
 
 def test_a_lease_can_be_used_once() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
         assert await lease.release() is True
         assert await lease.release() is False
@@ -35,28 +35,28 @@ def test_a_lease_can_be_used_once() -> None:
         assert again.token > lease.token
         await again.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C4")
 def test_a_release_leaves_no_timer() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}") for n in range(5)]
         leases += [await held(world, f"auto/{n}", auto_extend=True) for n in range(5)]
-        assert armed(world.loop)
+        assert scheduled_timers(world.loop)
         for lease in leases:
             await lease.release()
-        # Only the link's own timer is left, which ends by itself.
-        assert set(armed(world.loop)) <= {"LeaderLink._beat"}
+        # Only the connection's health check timer remains, and it stops by itself.
+        assert set(scheduled_timers(world.loop)) <= {"LeaderLink._beat"}
         await world.advance(1)
-        assert not armed(world.loop)
+        assert not scheduled_timers(world.loop)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("C1")
 def test_a_late_release_does_not_free_the_successor() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=1)
         await world.advance(1.5)
         successor = await held(world)
@@ -65,7 +65,7 @@ def test_a_late_release_does_not_free_the_successor() -> None:
         assert world.cluster.table.rows(b"job", world.cluster.stamp())[0][2] == successor.token
         assert await successor.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_late_release_does_not_free_the_successor() -> None:
 )
 @pytest.mark.shows("C8", "D8")
 def test_every_way_out_of_a_with_block_releases_the_lease(error: BaseException | None, outcome: Outcome) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         async def body() -> str:
             async with await held(world):
                 if error is not None:
@@ -93,12 +93,12 @@ def test_every_way_out_of_a_with_block_releases_the_lease(error: BaseException |
         assert world.cluster.of(Op.RELEASE)[0].op[4] == outcome
         assert world.cluster.table.lease_count == 0
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("D8")
-def test_an_error_of_the_with_block_wins_over_a_failed_release(caplog: pytest.LogCaptureFixture) -> None:
-    async def tell(world: World) -> None:
+def test_with_block_error_takes_precedence_over_release_error(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(world: World) -> None:
         async def body() -> str:
             async with await held(world, lease_time=20):
                 for address in world.cluster.addresses:
@@ -115,16 +115,16 @@ def test_an_error_of_the_with_block_wins_over_a_failed_release(caplog: pytest.Lo
                     world.cluster.kill(address)
             return "done"
 
-        # The work is done. The log says that the release is not confirmed.
+        # The work succeeded, so the unconfirmed release is only logged.
         assert await quiet() == "done"
 
     with caplog.at_level(logging.WARNING, "tenure"):
-        story(tell, timeout=1.0)
+        simulate(scenario, timeout=1.0)
     assert any("release_unconfirmed" in record.getMessage() for record in caplog.records)
 
 
-def test_a_release_goes_on_in_the_background_until_it_is_done() -> None:
-    async def tell(world: World) -> None:
+def test_release_continues_in_background() -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
         world.cluster.kill("n1:1")
         await world.advance(0.01)
@@ -133,50 +133,50 @@ def test_a_release_goes_on_in_the_background_until_it_is_done() -> None:
         world.cluster.lead("n2:1")
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=5)
 
-    story(tell, timeout=1.0)
+    simulate(scenario, timeout=1.0)
 
 
 @pytest.mark.parametrize("auto_extend", [True, False])
 @pytest.mark.shows("C8")
 def test_a_background_release_outlasts_an_outage(auto_extend: bool) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, auto_extend=auto_extend)
-        world.nodes_leave()
+        world.stop_nodes()
         await world.advance(0.01)
-        lease.release_soon()
+        lease._release_soon()
         await world.advance(7)
-        world.nodes_return()
-        # On the same session, a forgotten lease would live as long as this one.
+        world.restart_nodes()
+        # This lease shares the session, and would keep an unreleased lease alive.
         other = await held(world, "other", auto_extend=True)
         assert (await world.aio.state("job")).status == "free"
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(("answered", "waited_for"), [(True, True), (False, True), (True, False)])
 @pytest.mark.shows("C8")
-def test_a_release_goes_on_for_as_long_as_an_extension_may_last(answered: bool, waited_for: bool) -> None:
-    async def tell(world: World) -> None:
+def test_release_is_retried_until_extended_deadline(answered: bool, waited_for: bool) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=10)
         world.cluster.once(Op.EXTEND, Fate(replied=answered))
         await lease.extend(3600)
-        world.nodes_leave()
+        world.stop_nodes()
         await world.advance(0.01)
         if waited_for:
             with pytest.raises(Unavailable):
                 await lease.release()
         else:
-            lease.release_soon()
+            lease._release_soon()
         await world.advance(20)
-        world.nodes_return()
+        world.restart_nodes()
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=10)
 
-    story(tell, timeout=1.0)
+    simulate(scenario, timeout=1.0)
 
 
 def test_a_release_without_an_answer_is_indeterminate() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
         world.cluster.always(Op.RELEASE, LOST_REPLY)
         with pytest.raises(Indeterminate):
@@ -184,12 +184,12 @@ def test_a_release_without_an_answer_is_indeterminate() -> None:
         world.cluster.conns[0].sever()
         world.cluster.rules.clear()
 
-    story(tell, timeout=1.0)
+    simulate(scenario, timeout=1.0)
 
 
 @pytest.mark.shows("C8")
 def test_a_cancelled_release_still_happens() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
         task = asyncio.ensure_future(lease.release())
         await asyncio.sleep(0)
@@ -204,7 +204,7 @@ def test_a_cancelled_release_still_happens() -> None:
         assert isinstance(await outcome_of(_await(set_task)), asyncio.CancelledError)
         await world.until(lambda: world.cluster.table.lease_count == 0, within_s=0.1)
 
-    story(tell)
+    simulate(scenario)
 
 
 async def _await(task: asyncio.Future[Any]) -> Any:
@@ -212,7 +212,7 @@ async def _await(task: asyncio.Future[Any]) -> Any:
 
 
 def test_min_lease_time_applies_unless_the_work_never_began() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, min_lease_time=5)
         assert await lease.release() is True
         assert await world.aio.acquire("job") is None
@@ -221,12 +221,12 @@ def test_min_lease_time_applies_unless_the_work_never_began() -> None:
         again = await held(world, "other")
         await again.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A8")
 def test_a_dropped_lease_is_logged_and_stays_held(caplog: pytest.LogCaptureFixture) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await held(world, "plain")
         kept = await held(world, "kept", lease_time=3, auto_extend=True)
         await held(world, "dropped", lease_time=3, auto_extend=True)
@@ -237,56 +237,56 @@ def test_a_dropped_lease_is_logged_and_stays_held(caplog: pytest.LogCaptureFixtu
         await world.aio.close(limit=0)
 
     with caplog.at_level(logging.WARNING, "tenure"):
-        story(tell, leaks=False)
+        simulate(scenario, leaks=False)
     dropped = [record.getMessage() for record in caplog.records if "handle_dropped" in record.getMessage()]
     assert len(dropped) == 1
     assert "name=dropped" in dropped[0]
 
 
 def test_waiting_for_lost_ends_with_the_release() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world)
-        told: list[str] = []
-        lease.lost.on_set(lambda: told.append("told"))
+        notified: list[str] = []
+        lease.lost.on_set(lambda: notified.append("told"))
         waiting = asyncio.ensure_future(lease.lost.wait_async())
         await world.advance(0.1)
         await lease.release()
         assert await waiting is False
-        assert told == []
+        assert notified == []
         assert await lease.lost.wait_async() is False
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(
     "error", [RuntimeError("of a listener"), SystemExit("lost the lead"), asyncio.CancelledError()]
 )
 @pytest.mark.shows("D9")
-def test_an_error_in_a_callback_harms_no_other(error: BaseException) -> None:
-    async def tell(world: World) -> None:
+def test_callback_error_does_not_affect_other_callbacks(error: BaseException) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, lease_time=1)
         renewed = await held(world, "another", lease_time=1, auto_extend=True)
-        told: list[str] = []
+        notified: list[str] = []
 
         def raising() -> None:
-            told.append("first")
+            notified.append("first")
             raise error
 
         lease.lost.on_set(raising)
-        take_back = lease.lost.on_set(lambda: told.append("taken back"))
-        lease.lost.on_set(lambda: told.append("third"))
+        take_back = lease.lost.on_set(lambda: notified.append("taken back"))
+        lease.lost.on_set(lambda: notified.append("third"))
         take_back()
         await lease.lost.wait_async()
         await world.advance(0.01)
-        assert told == ["first", "third"]
-        # A late callback still runs.
-        lease.lost.on_set(lambda: told.append("late"))
-        assert told[-1] == "late"
+        assert notified == ["first", "third"]
+        # A callback that is registered after the loss still runs.
+        lease.lost.on_set(lambda: notified.append("late"))
+        assert notified[-1] == "late"
         await world.advance(3)
         assert renewed.confidence == "held"
         assert await renewed.release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
@@ -294,15 +294,15 @@ def test_an_error_on_the_io_thread_does_not_end_it() -> None:
     def raising() -> None:
         raise SystemExit("in a step")
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         raft_of(world.coordinator).dispatcher.post(raising)
         assert await (await held(world)).release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_extending_and_checking_a_set() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = await world.aio.acquire_all(["a", "b"], lease_time=10)
         assert leases is not None
         assert repr(await leases.extend(20)).startswith("Extended")
@@ -313,4 +313,4 @@ def test_extending_and_checking_a_set() -> None:
             leases.check()
         assert await leases.release() is False
 
-    story(tell)
+    simulate(scenario)

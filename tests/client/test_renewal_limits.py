@@ -1,4 +1,4 @@
-"""What a renewal must not do: shorten an extension, extend a released lease, or be waited for longer than the lease lasts."""
+"""Checks that renewal never shortens an extension, revives a released lease, or delays a loss notification."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tenure.cluster.protocol.codes import Op
 from tenure.core.errors import LeaseLostError
 from tenure.core.values import Extended
 from tests.client.fake_cluster import Fate
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.client.test_renewal import held
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("I4")
-def test_a_lease_extended_by_hand_is_not_shortened_by_renewals() -> None:
-    async def tell(world: World) -> None:
+def test_renewal_does_not_shorten_manual_extension() -> None:
+    async def scenario(world: World) -> None:
         lease, beside = await held(world, "job"), await held(world, "beside")
         assert isinstance(await lease.extend(60), Extended)
         before = world.now + lease.remaining()
@@ -27,7 +27,7 @@ def test_a_lease_extended_by_hand_is_not_shortened_by_renewals() -> None:
         await world.advance(20)
         assert len(world.cluster.of(Op.SESSION_RENEW)) >= renewals + 15
         assert world.now + lease.remaining() >= before
-        # The cluster agrees, once nothing is renewed and the other leases are over.
+        # Block renewals until the other lease expires, to check that the cluster also kept the longer deadline.
         world.cluster.rules.append(lambda request: Fate(applied=False) if request.code == Op.SESSION_RENEW else None)
         await world.until(beside.lost.is_set)
         assert lease.confidence == "held"
@@ -37,49 +37,49 @@ def test_a_lease_extended_by_hand_is_not_shortened_by_renewals() -> None:
         await lease.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("late_s", [0.05, 0.5])
 @pytest.mark.shows("I5")
-def test_a_renewal_under_way_does_not_extend_a_released_lease(late_s: float) -> None:
-    async def tell(world: World) -> None:
+def test_renewal_in_flight_does_not_extend_released_lease(late_s: float) -> None:
+    async def scenario(world: World) -> None:
         lease, beside = await held(world, "job"), await held(world, "beside")
         world.cluster.once(Op.SESSION_RENEW, Fate(late_s=late_s))
         seen = len(world.cluster.of(Op.SESSION_RENEW))
         await world.until(lambda: len(world.cluster.of(Op.SESSION_RENEW)) > seen)
-        # The renewal was applied, and its reply is under way.
+        # The renewal has been applied, and its reply is still in flight.
         assert await lease.release() is True
         other = world.another()
         assert await other.aio.acquire("job", lease_time=1) is not None
         await world.advance(2 * late_s)
         assert (lease.confidence, beside.confidence) == ("lost", "held")
         assert lease.remaining() == 0
-        # Only the successor's own time counts, although the earlier session is still renewed.
+        # The next holder's lease expires on its own schedule, although the earlier session is still being renewed.
         assert await other.aio.acquire("job", wait_time=3) is not None
         await beside.release()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A10", "I8")
 def test_a_holder_without_dns_learns_of_the_loss_before_the_next_grant() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job")
         ours = list(world.cluster.conns)
         other = world.another()
         waiting = asyncio.ensure_future(other.aio.acquire("job", wait_time=30))
         await world.advance(2)
-        # The connection breaks, and no new one is possible, because no host name resolves.
+        # Break the connection, and make reconnecting fail with a DNS error.
         unknown = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         world.cluster.errors.update(dict.fromkeys(world.cluster.addresses, unknown))
         for conn in ours:
             conn.sever()
-        told: list[bool] = []
-        lease.lost.on_set(lambda: told.append(waiting.done()))
+        notified: list[bool] = []
+        lease.lost.on_set(lambda: notified.append(waiting.done()))
         await world.until(waiting.done)
-        assert told == [False]
+        assert notified == [False]
         with pytest.raises(LeaseLostError):
             lease.check()
         successor = waiting.result()
@@ -89,4 +89,4 @@ def test_a_holder_without_dns_learns_of_the_loss_before_the_next_grant() -> None
         world.cluster.errors.clear()
         await other.aio.close(limit=0)
 
-    story(tell)
+    simulate(scenario)

@@ -1,10 +1,10 @@
-"""Sessions whose timers were set for another time than they need now."""
+"""Checks that a session reschedules its timers after an extension or a clock jump."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.client.test_renewal import held
 
 pytestmark = pytest.mark.fast
@@ -12,33 +12,33 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.shows("I8")
 def test_a_long_extension_does_not_delay_the_loss_of_other_leases() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         long = await held(world, "long", 3)
         await long.extend(3600)
-        world.nodes_leave()
+        world.stop_nodes()
         await world.advance(5)
-        # Without a raft leader, cluster time stands still, so the session lives on.
-        world.nodes_return(stood_s=5)
+        # Cluster time stops while there is no Raft leader, so the session survives.
+        world.restart_nodes(frozen_s=5)
         await world.advance(2)
         lease = await held(world, "job", 3)
-        told: list[float] = []
-        lease.lost.on_set(lambda: told.append(world.now))
-        world.nodes_leave()
+        notified: list[float] = []
+        lease.lost.on_set(lambda: notified.append(world.now))
+        world.stop_nodes()
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
         await world.advance(5)
-        assert told, "nobody told it"
-        assert told[0] < end
-        world.nodes_return()
+        assert notified, "the holder was not notified"
+        assert notified[0] < end
+        world.restart_nodes()
         await world.advance(1)
         await lease.release()
         await long.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("A11")
-def test_a_machine_renews_its_leases_when_it_wakes() -> None:
-    async def tell(world: World) -> None:
+def test_leases_are_renewed_after_suspend() -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 60)
         await world.advance(1)
         world.machine.jump(45)
@@ -48,4 +48,4 @@ def test_a_machine_renews_its_leases_when_it_wakes() -> None:
         assert lease.confidence == "held"
         await lease.release()
 
-    story(tell)
+    simulate(scenario)

@@ -1,4 +1,4 @@
-"""Revoked leases that were auto-extended: whatever is lost or late, their holders stop in time."""
+"""Checks that the holder of a revoked, automatically renewed lease stops in time despite lost or late messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tenure.cluster.client.backend import raft_of
 from tenure.cluster.protocol.codes import Op
 from tenure.core.errors import Indeterminate
 from tests.client.fake_cluster import LOST_REPLY, Fate, Request
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.client.test_renewal import held
 
 pytestmark = pytest.mark.fast
@@ -23,26 +23,26 @@ def revoked_by(world: World, name: str, *, force: bool = False) -> None:
 
 @pytest.mark.parametrize("force", [False, True])
 def test_a_revoked_lease_is_lost_and_the_others_live_on(force: bool) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         leases = [await held(world, f"job/{n}", 3) for n in range(3)]
         revoked_by(world, "job/1", force=force)
-        # The push is lost, too. The next renewal's count reveals the revocation.
+        # No push message arrives, so only the revoked count in the next renewal reveals the revocation.
         await world.until(leases[1].lost.is_set, within_s=2)
         assert [lease.lost.is_set() for lease in leases] == [False, True, False]
         assert len(world.cluster.of(Op.CHECK)) == 3
         await world.advance(10)
         assert [lease.confidence for lease in leases] == ["held", "lost", "held"]
         assert len(world.cluster.of(Op.CHECK)) == 3
-        # The release frees the name early, but the lease was already over.
+        # The release frees the lock early, but returns False because the lease was already lost.
         assert await leases[1].release() is False
         assert await leases[0].release() is True
         assert await leases[2].release() is True
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_revocation_is_pushed() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 60)
         world.cluster.conns[0].send([0, [2, b"job", 0, lease.token + 1]])
         await world.advance(0.1)
@@ -52,33 +52,33 @@ def test_a_revocation_is_pushed() -> None:
         assert lease.lost.is_set()
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_a_renewal_does_not_extend_a_revoked_lease() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
-        believed: list[float] = []
+        local_end: list[float] = []
         revoked_by(world, "job")
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
 
         def slow_checks(request: Request) -> Fate | None:
-            believed.append(world.now + lease.remaining())
+            local_end.append(world.now + lease.remaining())
             return Fate(late_s=1.0) if request.code == Op.CHECK else None
 
         world.cluster.rules.append(slow_checks)
         await world.until(lease.lost.is_set, within_s=5)
-        assert believed
-        assert max(believed) <= end
+        assert local_end
+        assert max(local_end) <= end
         await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_a_lease_revoked_during_its_confirmation_is_lost() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = await held(world, "other", 3)
         world.cluster.once(Op.ACQUIRE_ALL, Fate(late_s=0.7))
 
@@ -101,12 +101,12 @@ def test_a_lease_revoked_during_its_confirmation_is_lost() -> None:
         await leases.release()
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_a_lease_revoked_before_its_grant_arrives_is_lost() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = await held(world, "other", 3)
         await world.advance(0.8)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.5))
@@ -115,7 +115,7 @@ def test_a_lease_revoked_before_its_grant_arrives_is_lost() -> None:
         revoked_by(world, "job")
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
         lease = await asked
-        # The reply to the renewal, with the new count, came before the grant.
+        # The renewal reply with the new revoked count arrived before the grant.
         assert len(world.cluster.of(Op.SESSION_RENEW)) == 1
         while world.now < end:
             await world.advance(0.05)
@@ -124,12 +124,12 @@ def test_a_lease_revoked_before_its_grant_arrives_is_lost() -> None:
         await lease.release()
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_a_lease_that_may_be_revoked_is_not_handed_over_unchecked() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = await held(world, "other", 3)
         await world.advance(0.8)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.5))
@@ -141,12 +141,12 @@ def test_a_lease_that_may_be_revoked_is_not_handed_over_unchecked() -> None:
             await asked
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 @pytest.mark.shows("I8")
 def test_an_unanswered_check_keeps_the_old_deadline() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
         other = await held(world, "other", 3)
         revoked_by(world, "job")
@@ -159,25 +159,25 @@ def test_an_unanswered_check_keeps_the_old_deadline() -> None:
         await lease.release()
         await other.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_revocation_reaches_a_lease_that_another_thread_adds_meanwhile() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job")
         assert lease is not None
         held, state = raft_of(world.coordinator).held, lease._state
         held.remove(state)
 
-        def after_the_look(frame: object, event: str, function: object) -> None:
+        def after_lookup(frame: object, event: str, function: object) -> None:
             if event == "c_return" and function == held.leases.get:
                 sys.setprofile(None)
                 held.add(state, None)
 
-        sys.setprofile(after_the_look)
+        sys.setprofile(after_lookup)
         held.revoked(b"job", lease.token)
         sys.setprofile(None)
         assert lease.lost.reason == "revoked"
         await lease.release()
 
-    story(tell)
+    simulate(scenario)

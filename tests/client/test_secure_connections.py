@@ -1,4 +1,4 @@
-"""``join`` and ``connect`` with secrets and TLS."""
+"""Tests ``join`` and ``connect`` with secrets and TLS."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support_cluster import free_ports
 SECRETS = {"peer": "the secret of the nodes", "client": "the secret of clients", "admin": "the secret of operators"}
 
 
-def test_a_node_of_this_process_and_its_clients(tmp_path: Path) -> None:
+def test_join_and_connect_with_role_secrets_and_tls(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     address = f"{HOST}:{free_ports(1)[0]}"
     node, client = authority.issue("node", HOST), authority.issue("client")
@@ -41,10 +41,8 @@ def test_a_node_of_this_process_and_its_clients(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("named", "missing"), [("client", "peer"), ("peer", "client")])
-def test_a_node_of_this_process_needs_the_secrets_of_peers_and_clients_where_there_are_any(
-    named: str, missing: str, tmp_path: Path
-) -> None:
-    """Without the clients' secret the node could not ask another raft leader."""
+def test_join_requires_peer_and_client_secrets(named: str, missing: str, tmp_path: Path) -> None:
+    """The client secret is needed because the process connects as a client when another node is the leader."""
     with pytest.raises(tenure.UsageError, match=f"no secret for the role {missing}"):
         tenure.join(f"{HOST}:7101", single=True, data_dir=str(tmp_path / "data"), secret={named: SECRETS[named]})
     assert not (tmp_path / "data").exists()

@@ -1,6 +1,7 @@
-"""A caller's own thread acquires and releases an auto-extended lease, while the I/O thread changes the session.
+"""Tests races between a calling thread that acquires or releases a lease, and the I/O thread that runs its session.
 
-Only one of the two runs at a time. Each test switches between them before one line of the client, and repeats that for every line.
+Only one of the two threads runs at a time. Each test forces a thread switch before one line of the client's code, and
+repeats that for every line.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tenure.core.errors import LossReason
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.runtime.waiters import ThreadWaiter
 from tenure.core.values import Extended, Outcome
-from tests.client.support import World, story
+from tests.client.support import World, simulate
 from tests.client.test_renewal import held
 
 LEASE_S = 6
@@ -40,8 +41,8 @@ MAY_END = {"revoked": LossReason.REVOKED, "session ended": LossReason.SESSION_EN
 CLIENT = str(Path(renewal.__file__).parent)
 
 
-class Turns:
-    """A caller whose requests the table answers at once, and who takes turns with the event loop."""
+class ThreadSwitcher:
+    """Alternates between the event loop and a calling thread whose requests the lease table serves immediately."""
 
     def __init__(self, world: World, line: int) -> None:
         self.world = world
@@ -75,7 +76,7 @@ class Turns:
         assert self._loops_turn.acquire(timeout=10)
 
     async def advance_with_a_switch(self, seconds: float) -> None:
-        """Let time pass. The caller goes on in the middle of a step of the session."""
+        """Advance time, and switch to the calling thread in the middle of the session's code."""
         before = sys.gettrace()
         sys.settrace(self.tracer(renewal.__file__, self.to_caller))
         try:
@@ -85,7 +86,10 @@ class Turns:
 
     @contextlib.contextmanager
     def caller(self, work: Callable[[], object], trace: Any) -> Iterator[None]:
-        """The block begins when ``work`` has ended or has called ``to_loop``. It ends when ``work`` has."""
+        """Run ``work`` in a calling thread.
+
+        The block starts when ``work`` finishes or calls ``to_loop``, and exits only after ``work`` has finished.
+        """
 
         def run() -> None:
             sys.settrace(trace)
@@ -114,7 +118,7 @@ class Turns:
             return AcquireRequest(self.client.sessions, spec, 5.0), ThreadWaiter(self.client.dispatcher.wake_soon)
 
     def acquire_up_to_the_grant(self, request: AcquireRequest, waiter: ThreadWaiter) -> None:
-        """The loop has its turn after the reply was read, and before the lease is attached."""
+        """Start the acquisition, and switch to the event loop between reading the reply and attaching the lease."""
 
         def later() -> None:
             del request._hand_over
@@ -125,11 +129,11 @@ class Turns:
         self.client.dispatcher.start(request, waiter)
 
     def revoke(self) -> None:
-        """Revoke the caller's lease if it has one. The push is lost."""
+        """Revoke the caller's lease, if it has one, without sending a push message."""
         self.world.cluster.apply([int(Op.REVOKE), b"job", None, False])
 
     async def check(self, waiter: ThreadWaiter, may_end: LossReason | None) -> None:
-        """The holder never counts on more time than the table gives. Its lease lives on unless it was ended."""
+        """Check that the holder's deadline never exceeds the table's, and that the lease is not lost unexpectedly."""
         world = self.world
         await world.until(lambda: waiter.done)
         lease = Lease(self.client, waiter.take()[0])
@@ -138,27 +142,27 @@ class Turns:
             assert lease.remaining() <= sum(row[4] for row in rows if row[2] == lease.token) / 1000
             await world.advance(0.5)
         assert lease.lost.reason in (None, may_end)
-        lease.release_soon()
+        lease._release_soon()
 
 
-def at_every_line(tell: Callable[[Turns], Awaitable[None]]) -> None:
+def at_every_line(scenario: Callable[[ThreadSwitcher], Awaitable[None]]) -> None:
     async def switches(line: int, world: World) -> bool:
-        turns = Turns(world, line)
-        await tell(turns)
+        turns = ThreadSwitcher(world, line)
+        await scenario(turns)
         return turns.switched
 
-    lines = next(line for line in itertools.count(1) if not story(partial(switches, line)))
+    lines = next(line for line in itertools.count(1) if not simulate(partial(switches, line)))
     assert lines > 10
 
 
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("meanwhile", ["revoked", "session ended", "other lease released", "session idle"])
-def test_the_caller_stands_still_in_its_acquisition(meanwhile: str) -> None:
-    async def tell(turns: Turns) -> None:
+def test_session_changes_while_acquiring_thread_is_paused(meanwhile: str) -> None:
+    async def scenario(turns: ThreadSwitcher) -> None:
         world, client = turns.world, turns.client
         other = await held(world, "other", LEASE_S)
         if meanwhile == "session idle":
-            # The session's time passes while the caller stands still, and another acquisition finds that.
+            # The session expires while the calling thread is paused, and another acquisition notices that.
             await other.release()
             other = await held(world, "other", 10 * LEASE_S)
             await world.advance(LEASE_S - 1)
@@ -169,7 +173,7 @@ def test_the_caller_stands_still_in_its_acquisition(meanwhile: str) -> None:
             elif meanwhile == "session ended":
                 client.sessions.end_all(LossReason.SESSION_ENDED)
             elif meanwhile == "other lease released":
-                other.release_soon()
+                other._release_soon()
             await world.advance(PAUSE_S)
             if meanwhile == "session idle":
                 await (await held(world, "third", LEASE_S)).release()
@@ -177,12 +181,12 @@ def test_the_caller_stands_still_in_its_acquisition(meanwhile: str) -> None:
         assert meanwhile in MAY_END or not world.cluster.of(Op.ABANDON)
         await other.release()
 
-    at_every_line(tell)
+    at_every_line(scenario)
 
 
 @pytest.mark.shows("I8")
-def test_the_caller_takes_a_revoked_grant_in_the_middle_of_a_renewal() -> None:
-    async def tell(turns: Turns) -> None:
+def test_revoked_grant_is_attached_during_renewal() -> None:
+    async def scenario(turns: ThreadSwitcher) -> None:
         other = await held(turns.world, "other", LEASE_S)
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
@@ -191,30 +195,30 @@ def test_the_caller_takes_a_revoked_grant_in_the_middle_of_a_renewal() -> None:
         await turns.check(waiter, LossReason.REVOKED)
         await other.release()
 
-    at_every_line(tell)
+    at_every_line(scenario)
 
 
-def test_a_grant_that_is_given_back_is_freed_even_after_a_long_outage() -> None:
-    async def tell(world: World) -> None:
-        turns = Turns(world, 0)
+def test_abandoned_grant_is_freed_after_long_outage() -> None:
+    async def scenario(world: World) -> None:
+        turns = ThreadSwitcher(world, 0)
         leases = [await held(world, name, LEASE_S) for name in ("other", "revoked")]
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
             world.cluster.apply([int(Op.REVOKE), b"revoked", None, False])
             await world.advance(PAUSE_S)
-            world.nodes_leave()
+            world.stop_nodes()
         await world.advance(3 * LEASE_S)
-        world.nodes_return(stood_s=3 * LEASE_S)
+        world.restart_nodes(frozen_s=3 * LEASE_S)
         await turns.check(waiter, None)
         for lease in leases:
             await lease.release()
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> None:
-    async def tell(world: World) -> None:
-        turns = Turns(world, 0)
+    async def scenario(world: World) -> None:
+        turns = ThreadSwitcher(world, 0)
         await (await held(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
@@ -222,26 +226,26 @@ def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> No
         await world.advance(2 * LEASE_S)
         await turns.check(waiter, None)
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_grant_that_the_io_thread_reads_for_the_caller_is_renewed() -> None:
-    """So it goes with TLS, within one process, and while other callers use the connection."""
+    """The I/O thread reads the reply with TLS, with in-memory connections, and when other calls are pending."""
 
-    async def tell(world: World) -> None:
-        turns = Turns(world, 0)
+    async def scenario(world: World) -> None:
+        turns = ThreadSwitcher(world, 0)
         await (await held(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
         turns.client.dispatcher.start(request, waiter)
         assert request.state is RequestState.ASKED
         await turns.check(waiter, None)
 
-    story(tell)
+    simulate(scenario)
 
 
-def test_the_session_lives_on_while_the_caller_waits_for_its_name() -> None:
-    async def tell(world: World) -> None:
-        turns = Turns(world, 0)
+def test_session_is_renewed_while_caller_waits() -> None:
+    async def scenario(world: World) -> None:
+        turns = ThreadSwitcher(world, 0)
         await (await held(world, "other", LEASE_S)).release()
         assert await world.aio.acquire("job", lease_time=1.5 * LEASE_S)
         request, waiter = turns.acquisition()
@@ -250,11 +254,11 @@ def test_the_session_lives_on_while_the_caller_waits_for_its_name() -> None:
         await turns.check(waiter, None)
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
 
-    story(tell)
+    simulate(scenario)
 
 
 def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
-    async def tell(turns: Turns) -> None:
+    async def scenario(turns: ThreadSwitcher) -> None:
         world = turns.world
         lease, released = await held(world, "job", LEASE_S), turns.acquisition()[1]
         release = partial(turns.client.begin_release, lease._state, Outcome.COMPLETED, released)
@@ -263,11 +267,11 @@ def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
         await world.advance(2 * LEASE_S)
         assert await other.release()
 
-    at_every_line(tell)
+    at_every_line(scenario)
 
 
-def test_a_release_in_the_middle_of_the_first_timers_leaves_none() -> None:
-    async def tell(turns: Turns) -> None:
+def test_release_during_timer_setup_leaks_no_timer() -> None:
+    async def scenario(turns: ThreadSwitcher) -> None:
         world, client = turns.world, turns.client
         await (await held(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
@@ -284,4 +288,4 @@ def test_a_release_in_the_middle_of_the_first_timers_leaves_none() -> None:
         assert released.take() is True
         assert world.counts() == {}
 
-    at_every_line(tell)
+    at_every_line(scenario)

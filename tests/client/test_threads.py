@@ -1,4 +1,4 @@
-"""One coordinator for many threads and event loops: no mixed-up results, no lost wake-up, and interrupts that leave nothing behind."""
+"""Tests sharing a coordinator between threads and event loops, including interrupts and lost wake-ups."""
 
 from __future__ import annotations
 
@@ -216,7 +216,7 @@ def test_an_interrupt_while_waking_the_io_thread_blocks_no_other_caller(
     freed: list[bool] = []
 
     def handler(*_: object) -> None:
-        # On another thread, like a signal handler that closes a latch or joins a worker.
+        # Release on another thread and wait for it, like a signal handler that closes a latch or joins a worker.
         releasing = threading.Thread(target=lambda: freed.append(lease.release()), daemon=True)
         releasing.start()
         releasing.join(5)
@@ -237,15 +237,15 @@ def test_an_interrupt_while_waking_the_io_thread_blocks_no_other_caller(
 
 
 @pytest.mark.shows("D3")
-def test_a_grant_for_a_loop_that_was_closed_is_given_back(coordinator: Coordinator) -> None:
+def test_grant_for_closed_loop_is_abandoned(coordinator: Coordinator) -> None:
     loop = asyncio.new_event_loop()
     blocker = coordinator.acquire("job", lease_time=30)
     assert blocker is not None
     coroutine = coordinator.aio.acquire("job", wait_time=20)
     task = loop.create_task(coroutine)
     loop.run_until_complete(asyncio.sleep(0))
-    eventually(lambda: coordinator.state("job").waiters, 2, "it stands in line")
-    # The program forgets the task and closes the loop.
+    eventually(lambda: coordinator.state("job").waiters, 2, "the request is queued")
+    # Close the loop without cancelling the task.
     loop.close()
     blocker.release()
     eventually(
@@ -253,7 +253,7 @@ def test_a_grant_for_a_loop_that_was_closed_is_given_back(coordinator: Coordinat
         3,
         "the grant is given back",
     )
-    # The task never runs again, and asyncio must not log that.
+    # The task will never finish, so suppress asyncio's warning about it.
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     coroutine.close()
 
@@ -261,17 +261,17 @@ def test_a_grant_for_a_loop_that_was_closed_is_given_back(coordinator: Coordinat
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [["job"], ["job", "second"]])
 @pytest.mark.shows("D3")
-def test_a_grant_that_a_closed_loop_did_not_take_is_given_back(coordinator: Coordinator, names: list[str]) -> None:
+def test_grant_undelivered_when_loop_closes_is_abandoned(coordinator: Coordinator, names: list[str]) -> None:
     loop = asyncio.new_event_loop()
     blockers = [coordinator.acquire(name, lease_time=30) for name in names]
     coroutines = [coordinator.aio.acquire(name, lease_time=30, wait_time=20, auto_extend=True) for name in names]
     tasks = [loop.create_task(coroutine) for coroutine in coroutines]
     loop.run_until_complete(asyncio.sleep(0))
-    eventually(lambda: all(coordinator.state(name).waiters for name in names), 2, "they stand in line")
+    eventually(lambda: all(coordinator.state(name).waiters for name in names), 2, "the requests are queued")
     first, *others = blockers
     assert first is not None
     first.release()
-    # The result goes to a loop that does not run. Its program does something else, and then closes it.
+    # The result is scheduled on a loop that is not running, and that is then closed.
     eventually(lambda: counts(coordinator).get("leases") == len(names), 2, "the grant is here")
     loop.close()
     for blocker in others:
@@ -280,7 +280,7 @@ def test_a_grant_that_a_closed_loop_did_not_take_is_given_back(coordinator: Coor
     eventually(lambda: not counts(coordinator), 3, "the grants are given back")
     assert all(coordinator.state(name).leader is None for name in names)
     for task, coroutine in zip(tasks, coroutines, strict=True):
-        # The task never runs again, and asyncio must not log that.
+        # The task will never finish, so suppress asyncio's warning about it.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         coroutine.close()
 
@@ -304,7 +304,7 @@ def threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "tenure-local"]
 
 
-def test_a_forgotten_coordinator_ends_when_it_holds_nothing() -> None:
+def test_unreferenced_coordinator_stops_when_idle() -> None:
     before = len(threads())
     lease = tenure.local().acquire("job")
     gc.collect()
@@ -315,7 +315,7 @@ def test_a_forgotten_coordinator_ends_when_it_holds_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_a_forgotten_coordinator_renews_the_leases_that_it_holds() -> None:
+def test_unreferenced_coordinator_keeps_renewing_leases() -> None:
     opened = tenure.local()
     dispatcher, held = raft_of(opened).dispatcher, raft_of(opened).held
     opened.acquire("job", lease_time=3, auto_extend=True)
@@ -324,7 +324,7 @@ def test_a_forgotten_coordinator_renews_the_leases_that_it_holds() -> None:
     del opened
     gc.collect()
     eventually(lambda: lease.deadline() > first + 1.5, 10, "it is renewed")
-    lease.give_back()
+    lease.mark_released()
     dispatcher.post(held.remove, lease)
     eventually(lambda: dispatcher.stopped, 10, "nothing is held any more")
 
@@ -355,7 +355,7 @@ def test_many_threads_and_tasks_close_one_coordinator() -> None:
     run_all([opened.close] * 4)
 
 
-def test_a_storm_of_threads_finishes(coordinator: Coordinator) -> None:
+def test_many_concurrent_threads_lose_no_wakeup(coordinator: Coordinator) -> None:
     # A lost wake-up would leave a thread waiting for its timeout.
     def storm() -> None:
         for _ in range(150):

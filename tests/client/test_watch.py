@@ -1,4 +1,4 @@
-"""Watching leases from threads and tasks: no event is missed, nothing is left behind, and closing ends the watch."""
+"""Tests lease watches from threads and tasks: no missed events, no leaks, and clean shutdown."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ def test_a_watch_resumes_where_another_one_stopped(coordinator: Coordinator) -> 
         assert (first.kind, first.name, first.slot, watch.sequence) == ("granted", "a/1", 0, first.sequence)
     with coordinator.watch("a/", after=watch.sequence) as again:
         rest = [again.next(10) for _ in range(3)]
-        assert [(told.kind, told.name) for told in rest if isinstance(told, LeaseEvent)] == [
+        assert [(notified.kind, notified.name) for notified in rest if isinstance(notified, LeaseEvent)] == [
             ("released", "a/1"),
             ("granted", "a/2"),
             ("released", "a/2"),
         ]
         assert again.next(0.01) is None
-    numbers = [told.sequence for told in (first, *rest) if told is not None]
+    numbers = [notified.sequence for notified in (first, *rest) if notified is not None]
     assert numbers == [begun + 1, begun + 2, begun + 5, begun + 6]
 
 
-def test_events_of_other_kinds_move_the_watch_on_too(coordinator: Coordinator) -> None:
+def test_unmatched_events_advance_watch_position(coordinator: Coordinator) -> None:
     with coordinator.watch("a/") as watch:
         begun = watch.sequence
         hold(coordinator, "a/1")
@@ -74,13 +74,13 @@ def test_events_of_other_kinds_move_the_watch_on_too(coordinator: Coordinator) -
         assert watch.sequence in (begun + 7, begun + 8)
 
 
-def test_steps_block_until_an_event_or_until_another_thread_closes(coordinator: Coordinator) -> None:
+def test_iteration_blocks_until_event_or_close(coordinator: Coordinator) -> None:
     watch = coordinator.watch()
-    told: list[LeaseEvent | WatchGap] = []
-    thread = threading.Thread(target=lambda: told.extend(watch))
+    notified: list[LeaseEvent | WatchGap] = []
+    thread = threading.Thread(target=lambda: notified.extend(watch))
     thread.start()
     hold(coordinator, "job")
-    eventually(lambda: len(told) == 2, what="both events")
+    eventually(lambda: len(notified) == 2, what="both events")
     watch.close()
     watch.close()
     thread.join(10)
@@ -89,22 +89,22 @@ def test_steps_block_until_an_event_or_until_another_thread_closes(coordinator: 
 
 
 def test_two_threads_share_a_watch_and_each_event_goes_to_one_of_them(coordinator: Coordinator) -> None:
-    told: list[int] = []
+    notified: list[int] = []
     with coordinator.watch() as watch:
-        threads = [threading.Thread(target=lambda: told.extend(each.sequence for each in watch)) for _ in range(2)]
+        threads = [threading.Thread(target=lambda: notified.extend(each.sequence for each in watch)) for _ in range(2)]
         for thread in threads:
             thread.start()
         begun = watch.sequence
         for number in range(50):
             hold(coordinator, f"job/{number}")
-        eventually(lambda: len(told) == 100, 20, "every event")
-        assert sorted(told) == list(range(begun + 1, begun + 101))
+        eventually(lambda: len(notified) == 100, 20, "every event")
+        assert sorted(notified) == list(range(begun + 1, begun + 101))
     for thread in threads:
         thread.join(10)
         assert not thread.is_alive()
 
 
-def test_a_coordinator_that_closes_ends_its_watches_at_once() -> None:
+def test_closing_coordinator_ends_watches() -> None:
     coordinator = tenure.local()
     watch = coordinator.watch()
     errors: list[BaseException] = []
@@ -142,7 +142,7 @@ def test_a_slow_watch_gets_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
         assert numbers == list(range(gap.sequence + 1, begun + 81))
 
 
-def test_an_interrupted_step_loses_nothing(coordinator: Coordinator) -> None:
+def test_interrupted_next_loses_no_event(coordinator: Coordinator) -> None:
     interrupts = 0
     with coordinator.watch() as watch:
         for _ in range(5):
@@ -160,19 +160,19 @@ def test_an_interrupted_step_loses_nothing(coordinator: Coordinator) -> None:
     assert interrupts == 5
 
 
-def test_a_step_that_waits_for_another_thread_times_out(coordinator: Coordinator) -> None:
+def test_next_times_out_while_another_thread_is_waiting(coordinator: Coordinator) -> None:
     with coordinator.watch() as watch:
-        told: list[LeaseEvent | WatchGap] = []
-        first = threading.Thread(target=lambda: told.extend(watch), daemon=True)
+        notified: list[LeaseEvent | WatchGap] = []
+        first = threading.Thread(target=lambda: notified.extend(watch), daemon=True)
         first.start()
-        eventually(lambda: counts(coordinator), what="a step under way")
+        eventually(lambda: counts(coordinator), what="a pending watch request")
         found: list[object] = []
         second = threading.Thread(target=lambda: found.append(watch.next(0.01)), daemon=True)
         second.start()
         second.join(10)
         assert found == [None]
         hold(coordinator, "job")
-        eventually(lambda: len(told) == 2, what="both events, for the first")
+        eventually(lambda: len(notified) == 2, what="both events, for the first")
     first.join(10)
     assert not first.is_alive()
 
@@ -182,14 +182,14 @@ def test_a_forked_child_is_refused(coordinator: Coordinator, monkeypatch: pytest
         hold(coordinator, "job")
         next(watch)
         monkeypatch.setattr(raft_of(coordinator).dispatcher, "_process", object())
-        # An event that is here already belongs to the parent.
+        # An event that is already buffered belongs to the parent process.
         with pytest.raises(UsageError, match="fork"):
             next(watch)
         monkeypatch.undo()
         assert next(watch).kind == "released"
 
 
-def test_a_forgotten_watch_leaves_nothing_behind(coordinator: Coordinator) -> None:
+def test_unreferenced_watch_withdraws_its_request(coordinator: Coordinator) -> None:
     watch = coordinator.watch("nothing")
     assert watch.next(0.01) is None
     assert counts(coordinator)["attempts"] == 1
@@ -209,8 +209,8 @@ def test_extensions_are_reported_on_request(coordinator: Coordinator) -> None:
         assert kinds(plain, 2) == ["granted", "released"]
 
 
-def test_a_cancelled_step_loses_nothing_and_leaves_nothing(coordinator: Coordinator) -> None:
-    async def story() -> list[str]:
+def test_cancelled_next_loses_no_event(coordinator: Coordinator) -> None:
+    async def simulate() -> list[str]:
         async with await coordinator.aio.watch("job") as watch:
             for _ in range(20):
                 step = asyncio.create_task(watch.next())
@@ -228,22 +228,22 @@ def test_a_cancelled_step_loses_nothing_and_leaves_nothing(coordinator: Coordina
             await lease.release()
             return [(await watch.__anext__()).kind for _ in range(2)]
 
-    assert asyncio.run(story()) == ["granted", "released"]
+    assert asyncio.run(simulate()) == ["granted", "released"]
 
 
 def test_an_async_watch_ends_when_it_is_closed(coordinator: Coordinator) -> None:
-    async def story() -> None:
+    async def simulate() -> None:
         watch = await coordinator.aio.watch()
 
         async def collect() -> list[LeaseEvent | WatchGap]:
-            return [told async for told in watch]
+            return [notified async for notified in watch]
 
         collecting = asyncio.create_task(collect())
         await asyncio.sleep(0)
         await watch.close()
         assert await asyncio.wait_for(collecting, 10) == []
 
-    asyncio.run(story())
+    asyncio.run(simulate())
 
 
 @pytest.mark.parametrize("after", [-1, 1 << 63, True, 1.0, "7"])
@@ -265,7 +265,7 @@ def test_bad_arguments_are_refused(coordinator: Coordinator) -> None:
         assert gap.sequence < gap.after
 
 
-def test_a_step_that_began_on_another_loop_is_refused(coordinator: Coordinator) -> None:
+def test_watch_pending_on_another_loop_is_rejected(coordinator: Coordinator) -> None:
     watch = asyncio.run(coordinator.aio.watch())
     assert asyncio.run(watch.next(0.01)) is None
     with pytest.raises(UsageError, match="another event loop"):
@@ -273,13 +273,13 @@ def test_a_step_that_began_on_another_loop_is_refused(coordinator: Coordinator) 
     asyncio.run(watch.close())
 
 
-def test_a_forgotten_async_watch_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
-    async def story() -> None:
+def test_unclosed_async_watch_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    async def simulate() -> None:
         coordinator = tenure.local()
         watch = await coordinator.aio.watch()
         assert await watch.next(0.01) is None
         await coordinator.aio.close()
 
-    asyncio.run(story())
+    asyncio.run(simulate())
     gc.collect()
     assert "never retrieved" not in caplog.text

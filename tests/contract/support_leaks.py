@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure.electors.background import background
-from tests.client.support import under_way
+from tests.client.support import pending_counts
 from tests.contract.support_forms import PATIENCE_S
 from tests.support import eventually
 
@@ -40,7 +40,7 @@ class Count:
 
     def left(self) -> dict[str, int]:
         """Return what is there now and was not before."""
-        counts = under_way(self._coordinator)
+        counts = pending_counts(self._coordinator)
         workers = [each for each in threading.enumerate() if each.name == "tenure-worker"]
         found = {what: number for what, number in counts.items() if what != "timers"}
         found["leases in the table"] = len(list(self._coordinator.leases()))

@@ -1,4 +1,4 @@
-"""One client's requests to one node and nobody else, as frames: no retry, no other node, no deadline of its own."""
+"""A minimal client that sends raw frames to a single node, without retries, failover or deadlines."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from typing import Any, Final
 
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
-from tests.net.attackers import frame_of, known
+from tests.net.attackers import authenticated, frame_of
 from tests.support_cluster import NodeProcess
 
 ANSWERS_WITHIN_S: Final = 30.0
 REFUSALS: Final = {Status.NOT_LEADER, Status.STALE_EPOCH, Status.WRONG_EPOCH, Status.UNSURE}
-"""What a node says that does not lead, or did not when it came to that: it did not happen; or it was proposed, and nobody here knows."""
+"""The replies of a node that is not the Raft leader: the request was not applied, or its outcome is unknown."""
 
 
 class FrameClient:
-    """A context manager: the connection is closed at its end. ``number``: who asks."""
+    """A connection for use in a ``with`` block. ``number`` identifies the client."""
 
     def __init__(self, node: NodeProcess, number: int) -> None:
         self._caller: socket.socket
-        self._caller, self._epoch = known(node.address, number)
+        self._caller, self._epoch = authenticated(node.address, number)
         self._caller.settimeout(ANSWERS_WITHIN_S)
         self._sent = 0
         self._found: dict[int, list[Any]] = {}
 
     def send(self, *operations: list[Any]) -> list[int]:
-        """All in one write. Returns the requests' numbers."""
+        """Send the operations in a single write and return their request ids."""
         numbers = list(range(self._sent + 1, self._sent + 1 + len(operations)))
         self._sent += len(operations)
         frames = [frame(pack([number, self._epoch, each])) for number, each in zip(numbers, operations, strict=True)]
@@ -34,7 +34,7 @@ class FrameClient:
         return numbers
 
     def answer(self, number: int) -> list[Any]:
-        """That of one request, however long ago it was sent. Raises TimeoutError if there is none in time."""
+        """Return the reply to the request with this id. Raises TimeoutError if it does not arrive in time."""
         while number not in self._found:
             found, answer, *_ = unpack(frame_of(self._caller))
             self._found[found] = answer
@@ -51,7 +51,7 @@ class FrameClient:
 
 
 def acquire(name: str, acquisition: bytes) -> list[Any]:
-    """An acquisition of a minute. ``acquisition``: one byte, which stands for its id."""
+    """Return a request for a one-minute lease. ``acquisition`` is a single byte that is repeated to form its id."""
     return [int(Op.ACQUIRE), acquisition * 16, name.encode(), 60_000, 1, 0, 0, b"asking", b""]
 
 

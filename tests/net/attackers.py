@@ -1,4 +1,4 @@
-"""Hostile callers over real sockets, blocking: what they send, and how they behave afterwards."""
+"""Malicious clients that attack a node over real, blocking sockets."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
 from tenure.core.runtime.address import Address
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Bomb:
-    """Unpickled anywhere it makes a file."""
+    """An object that creates a directory when it is unpickled, which reveals any use of pickle."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -34,9 +34,9 @@ class Bomb:
 def call(address: str) -> socket.socket:
     at = Address.parse(address)
     caller = socket.socket()
-    # Small, so that what a node has for a caller that does not read stays with the node.
+    # Use a small receive buffer, so that unread replies pile up on the node.
     caller.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    caller.settimeout(PATIENCE_S)
+    caller.settimeout(TIMEOUT_S)
     with _closed_on_error(caller):
         caller.connect((at.host, at.port))
     return caller
@@ -51,8 +51,8 @@ def _closed_on_error(caller: socket.socket) -> Iterator[None]:
         raise
 
 
-def known(address: str, number: int, secret: bytes | None = None) -> tuple[socket.socket, int]:
-    """A caller that has shaken hands as a client; and the epoch."""
+def authenticated(address: str, number: int, secret: bytes | None = None) -> tuple[socket.socket, int]:
+    """Connect and complete a client handshake. Returns the socket and the epoch."""
     caller = call(address)
     hello = Hello("client", f"hostile:{number}", b"hostile%09d" % number)
     handshake = DialerHandshake(hello, secret, os.urandom(NONCE_BYTES))
@@ -67,7 +67,7 @@ def known(address: str, number: int, secret: bytes | None = None) -> tuple[socke
 
 
 def frame_of(caller: socket.socket) -> bytes:
-    """The next frame that a node sent. Raises ConnectionError if there is none any more, TimeoutError if it takes too long."""
+    """Read the next frame. Raises ConnectionError if the node has closed, or TimeoutError if it is too slow."""
     head = _exactly(caller, 4)
     return _exactly(caller, int.from_bytes(head, "big"))
 
@@ -83,7 +83,7 @@ def _exactly(caller: socket.socket, size: int) -> bytes:
 
 
 def messages(bomb: Path, rng: random.Random) -> list[bytes]:
-    """What strangers may say first."""
+    """Return malicious payloads to send in place of a handshake."""
     pickles = [pickle.dumps(Bomb(bomb), protocol) for protocol in (0, 2, 5)]
     hello = ["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
     said = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
@@ -100,16 +100,16 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
     return said + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
 
 
-def babble(address: str, said: bytes) -> socket.socket:
-    """A caller that says something and waits for nothing."""
+def send_garbage(address: str, said: bytes) -> socket.socket:
+    """Connect and send data without waiting for a reply."""
     caller = call(address)
     with suppress(ConnectionError):
         caller.sendall(said)
     return caller
 
 
-def say_and_listen(address: str, said: bytes) -> bytes:
-    """Say something, then read until the node closes; what it answered. Raises TimeoutError if it does not close."""
+def send_and_read(address: str, said: bytes) -> bytes:
+    """Send data, and return everything that the node sends until it closes. Raises TimeoutError if it stays open."""
     heard = b""
     with call(address) as caller, suppress(ConnectionError):
         caller.sendall(said)
@@ -119,9 +119,9 @@ def say_and_listen(address: str, said: bytes) -> bytes:
     return heard
 
 
-def deaf(address: str, number: int, pages: int) -> socket.socket:
-    """A known client that asks for much and reads nothing."""
-    caller, epoch = known(address, number)
+def non_reading(address: str, number: int, pages: int) -> socket.socket:
+    """Open an authenticated client that requests large replies and never reads them."""
+    caller, epoch = authenticated(address, number)
     asked = [frame(pack([rid, epoch, [int(Op.LEASES), b"", b"", 0, 1000]])) for rid in range(1, pages + 1)]
     with suppress(ConnectionError):
         caller.sendall(b"".join(asked))
@@ -129,15 +129,15 @@ def deaf(address: str, number: int, pages: int) -> socket.socket:
 
 
 def unfinished(address: str, number: int) -> socket.socket:
-    """A known client whose only frame lacks its last byte."""
-    caller, _ = known(address, number)
+    """Open an authenticated client that sends a maximum-size frame without its last byte."""
+    caller, _ = authenticated(address, number)
     with suppress(ConnectionError):
         caller.sendall(FRAME_MAX_BYTES.to_bytes(4, "big") + bytes(FRAME_MAX_BYTES - 1))
     return caller
 
 
 def half_open(address: str) -> socket.socket:
-    """It begins its hello, and will never say more."""
+    """Send the start of a hello, then shut down the sending side of the socket."""
     caller = call(address)
     with _closed_on_error(caller):
         caller.sendall(b"\0\0\0\x60\x98")
@@ -146,7 +146,7 @@ def half_open(address: str) -> socket.socket:
 
 
 def refusal_of(heard: bytes) -> str:
-    """The code of the error frame that came last, or nothing."""
+    """Return the code of the last error frame in the data, or an empty string."""
     code = ""
     while len(heard) >= 4 and len(heard) >= 4 + int.from_bytes(heard[:4], "big"):
         size = int.from_bytes(heard[:4], "big")

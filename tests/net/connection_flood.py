@@ -1,4 +1,4 @@
-"""Attackers by the thousand against some nodes, for as long as a siege lasts: who is closed is followed by another."""
+"""Floods nodes with thousands of malicious connections, replacing each one that a node closes."""
 
 from __future__ import annotations
 
@@ -18,12 +18,17 @@ ENDS_WITHIN_S = 60.0
 
 
 class ConnectionFlood:
-    """Attackers on threads. ``came`` counts those that got through to a node, ``turned_away`` those that were closed before they had done
-    what they came for. ``faults``: whatever else went wrong with them."""
+    """Runs attackers in background threads.
+
+    Attributes:
+        completed: the number of attackers of each kind that completed their attack.
+        disconnected: the number of attackers of each kind that the node disconnected first.
+        faults: any unexpected errors in the attacker threads.
+    """
 
     def __init__(self) -> None:
-        self.came: Counter[str] = Counter()
-        self.turned_away: Counter[str] = Counter()
+        self.completed: Counter[str] = Counter()
+        self.disconnected: Counter[str] = Counter()
         self.faults: list[str] = []
         self._counting = threading.Lock()
         self._over = threading.Event()
@@ -32,8 +37,8 @@ class ConnectionFlood:
         self._flooding: list[threading.Thread] = []
 
     @contextmanager
-    def laid(self) -> Iterator[ConnectionFlood]:
-        """It is over when the block is left."""
+    def running(self) -> Iterator[ConnectionFlood]:
+        """Stop all attackers and close their sockets when the block exits."""
         try:
             yield self
         finally:
@@ -44,7 +49,7 @@ class ConnectionFlood:
                 caller.close()
 
     def lead(self, what: str, make: Callable[[], socket.socket]) -> None:
-        """One attacker, who stays to the end."""
+        """Start a single attacker that stays connected until the end."""
 
         def work() -> None:
             caller = self._one(what, make)
@@ -54,17 +59,20 @@ class ConnectionFlood:
         self._start(self._leading, what, work)
 
     def threads(self) -> set[int]:
-        """The attackers' threads, by the numbers that the system knows them by."""
+        """Return the native thread ids of the attackers."""
         return {thread.native_id for thread in (*self._leading, *self._flooding) if thread.native_id is not None}
 
     def wait(self) -> None:
-        """Until all whom ``lead`` brought have done what they came for."""
+        """Wait until all attackers started by ``lead`` have completed their attack."""
         for thread in self._leading:
             thread.join(ENDS_WITHIN_S)
             assert not thread.is_alive(), f"{thread.name} is not done"
 
     def flood(self, what: str, makes: Sequence[Callable[[], socket.socket]], per_s: int, most: int) -> None:
-        """``most`` at once, then so many new ones a second, by one way of ``makes`` after the other; the oldest beyond ``most`` leave."""
+        """Open ``most`` connections, then ``per_s`` new ones per second, cycling through ``makes``.
+
+        The oldest connections are closed so that at most ``most`` remain open.
+        """
         ways = itertools.cycle(makes)
 
         def work() -> None:
@@ -79,7 +87,7 @@ class ConnectionFlood:
                     while len(callers) > most:
                         callers.popleft().close()
                     self._over.wait(TICK_S)
-                    # By the clock: a thread that comes late has more to do.
+                    # Use the elapsed time, so that a delayed thread catches up.
                     count = min(most, round(per_s * (boot_clock() - called_at)))
                     called_at = boot_clock()
             finally:
@@ -89,14 +97,14 @@ class ConnectionFlood:
         self._start(self._flooding, what, work)
 
     def drip(self, address: str, count: int) -> None:
-        """So many at a time say their hello by a byte now and then; another comes for each that is closed."""
+        """Keep ``count`` connections open that each send their hello one byte at a time."""
         hello = frame(pack(["tenure", 2, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
 
         def work() -> None:
             callers: dict[socket.socket, int] = {}
             try:
                 while not self._over.wait(TICK_S):
-                    # Not all at once: a node that takes longer for one is not meant to fall behind its callers for ever.
+                    # Add connections gradually, so that a slow node does not fall permanently behind.
                     for _ in range(min(count - len(callers), count // 10)):
                         caller = self._one("drip", lambda: call(address))
                         if caller is not None:
@@ -117,9 +125,9 @@ class ConnectionFlood:
     def _one(self, what: str, make: Callable[[], socket.socket]) -> socket.socket | None:
         with suppress(ConnectionError):
             caller = make()
-            self._count(self.came, what)
+            self._count(self.completed, what)
             return caller
-        self._count(self.turned_away, what)
+        self._count(self.disconnected, what)
         return None
 
     def _count(self, counts: Counter[str], what: str) -> None:

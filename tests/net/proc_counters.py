@@ -1,4 +1,4 @@
-"""What Linux counts of processes: memory, sockets, and how long they waited for a processor that others had."""
+"""Reads a process's peak memory, socket count and CPU scheduling times from /proc."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 def peak_kb(pid: int) -> int:
-    """The most memory that a process has had at a time."""
+    """Return the peak resident memory of a process, in KiB."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1])
@@ -18,32 +18,32 @@ def peak_kb(pid: int) -> int:
 
 
 def sockets_of(pid: int) -> int:
-    """How many sockets a process has open."""
+    """Return the number of sockets that a process has open."""
     count = 0
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-        # It may be closed meanwhile.
+        # The descriptor may have been closed in the meantime.
         with suppress(FileNotFoundError):
             count += os.readlink(descriptor).startswith("socket:")
     return count
 
 
-class Processor(NamedTuple):
-    """What a process had of the processors so far. ``waited_s``: its threads could have run and did not, since others had them."""
+class CpuTimes(NamedTuple):
+    """The CPU time that a process has used (``ran_s``), and the time it was runnable but waiting (``waited_s``)."""
 
     ran_s: float
     waited_s: float
 
-    def since(self, before: Processor) -> Processor:
-        return Processor(self.ran_s - before.ran_s, self.waited_s - before.waited_s)
+    def since(self, before: CpuTimes) -> CpuTimes:
+        return CpuTimes(self.ran_s - before.ran_s, self.waited_s - before.waited_s)
 
 
-def processor_of(pid: int, but: Collection[int] = ()) -> Processor:
-    """``but``: threads of it that do not count."""
+def cpu_times_of(pid: int, but: Collection[int] = ()) -> CpuTimes:
+    """Return the CPU times of a process, excluding the thread ids in ``but``."""
     ran_ns = waited_ns = 0
     for thread in Path(f"/proc/{pid}/task").iterdir():
-        # It may end meanwhile.
+        # The thread may have exited in the meantime.
         with suppress(FileNotFoundError, ProcessLookupError):
             if int(thread.name) not in but:
                 ran, waited, _ = (thread / "schedstat").read_text().split()
                 ran_ns, waited_ns = ran_ns + int(ran), waited_ns + int(waited)
-    return Processor(ran_ns / 1e9, waited_ns / 1e9)
+    return CpuTimes(ran_ns / 1e9, waited_ns / 1e9)

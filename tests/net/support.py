@@ -1,4 +1,4 @@
-"""Real sockets on the loopback interface, for tests: nodes that write down what happens to them."""
+"""Helpers for network tests over real loopback sockets."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from tests.support_cluster import free_ports
 SECRET = b"a long random secret"
 POLL_S = 0.005
 
-# Of property tests: the same examples at every run, and no deadline, since the machine may be busy.
+# Settings for property tests: deterministic examples, and no deadline because the machine may be busy.
 quick = settings(deadline=None, max_examples=60, derandomize=True)
 
 _started: list[Node] = []
 
 
 async def until(predicate: Callable[[], object], what: str, within_s: float = 8.0) -> None:
-    """Let the loop run until ``predicate()`` is true. Raises AssertionError with ``what`` if it never is."""
+    """Run the loop until ``predicate()`` is true. On timeout, raise an AssertionError that mentions ``what``."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
     while not predicate():
@@ -41,7 +41,7 @@ async def until(predicate: Callable[[], object], what: str, within_s: float = 8.
 
 
 def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = False, within_s: float = 20.0) -> None:
-    """Run one test on a fresh loop (uvloop's where installed, unless ``plain``), and leave nothing behind."""
+    """Run a test on a new event loop, and check for leaked tasks. Uses uvloop if installed, unless ``plain``."""
     loop = asyncio.new_event_loop() if plain else new_loop()
     faults: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda loop, context: faults.append(context))
@@ -52,7 +52,7 @@ def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = F
         assert not left, f"tasks left behind: {left}"
         assert not faults, f"the loop reported: {faults}"
     finally:
-        # A failed test leaves nodes running, and they would go on calling each other while the loop is being closed.
+        # A failed test leaves nodes running, which would keep dialing each other while the loop closes.
         loop.run_until_complete(_stop_all())
         loop.close()
 
@@ -66,11 +66,12 @@ async def _stop_all() -> None:
 
 
 class Node:
-    """A ``NodeNetwork`` that writes down what it is told. Clients are echoed.
+    """A ``NodeNetwork`` that records its callbacks and echoes client data.
 
     Attributes:
-        story: ``("up", peer)``, ``("down", peer)``, ``("frame", peer, payload)`` in order.
-        clients: the server ends of clients' connections; ``ends`` the reasons of those that are over.
+        events: ``("up", peer)``, ``("down", peer)`` and ``("frame", peer, payload)``, in order.
+        clients: the server ends of the client connections.
+        ends: the close reasons of the client connections that have closed.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class Node:
         accept: Callable[[Hello], tuple[str, str] | None] | None = None,
     ) -> None:
         self.address = address
-        self.story: list[tuple[Any, ...]] = []
+        self.events: list[tuple[Any, ...]] = []
         self.clients: list[Connection] = []
         self.ends: list[str] = []
         self.hello = Hello("peer", address, incarnation or address.encode().ljust(16, b"-")[-16:], cluster_id)
@@ -103,9 +104,9 @@ class Node:
         )
         for peer in peers:
             self.net.add_peer(peer)
-        self.net.on_connected = lambda peer, hello: self.story.append(("up", peer))
-        self.net.on_disconnected = lambda peer: self.story.append(("down", peer))
-        self.net.on_frame = lambda peer, payload: self.story.append(("frame", peer, payload))
+        self.net.on_connected = lambda peer, hello: self.events.append(("up", peer))
+        self.net.on_disconnected = lambda peer: self.events.append(("down", peer))
+        self.net.on_frame = lambda peer, payload: self.events.append(("frame", peer, payload))
         self.net.on_client = self._client
         _started.append(self)
 
@@ -115,7 +116,7 @@ class Node:
         connection.on_closed = self.ends.append
 
     def frames(self, peer: str) -> list[bytes]:
-        return [entry[2] for entry in self.story if entry[0] == "frame" and entry[1] == peer]
+        return [entry[2] for entry in self.events if entry[0] == "frame" and entry[1] == peer]
 
     def is_up(self, *peers: str) -> bool:
         return self.net.connected() == frozenset(peers)
@@ -126,12 +127,12 @@ class Node:
 
 
 def addresses(count: int) -> list[str]:
-    """Free loopback addresses, in the order of their text: the first one is the one that decides."""
+    """Return free loopback addresses in sorted order, so that the first one has the lowest node id."""
     return sorted(f"127.0.0.1:{port}" for port in free_ports(count))
 
 
 async def mesh(env: RealEnv, count: int, **more: Any) -> list[Node]:
-    """Started nodes that know each other, themselves included in their lists."""
+    """Start ``count`` nodes that all have the same peer list."""
     names = addresses(count)
     nodes = [Node(env, name, names, **more) for name in names]
     for node in nodes:
@@ -141,7 +142,7 @@ async def mesh(env: RealEnv, count: int, **more: Any) -> list[Node]:
 
 async def formed(nodes: list[Node]) -> None:
     names = {node.address for node in nodes}
-    await until(lambda: all(node.is_up(*(names - {node.address})) for node in nodes), "the mesh is whole")
+    await until(lambda: all(node.is_up(*(names - {node.address})) for node in nodes), "all peers are connected")
 
 
 def client(name: str = "tester:1", cluster_id: bytes = b"") -> Hello:
@@ -149,7 +150,7 @@ def client(name: str = "tester:1", cluster_id: bytes = b"") -> Hello:
 
 
 class Raw:
-    """A blocking socket in the hands of a stranger, on threads so that the loop goes on."""
+    """A plain blocking socket for sending arbitrary bytes. It does I/O in threads to keep the loop running."""
 
     def __init__(self, address: str) -> None:
         at = Address.parse(address)
@@ -159,14 +160,14 @@ class Raw:
         await asyncio.to_thread(self.socket.sendall, data)
 
     async def read(self, size: int = 65536) -> bytes:
-        """What comes next; nothing when the other side has closed or reset."""
+        """Return the next data, or empty bytes if the other side has closed or reset the connection."""
         try:
             return await asyncio.to_thread(self.socket.recv, size)
         except ConnectionResetError:
             return b""
 
     async def frame(self) -> bytes:
-        """The payload of the next frame."""
+        """Return the payload of the next frame."""
         head = await self._exactly(4)
         return await self._exactly(int.from_bytes(head, "big"))
 
@@ -179,7 +180,7 @@ class Raw:
         return data
 
     async def shake(self, hello: Hello, secret: bytes | None = SECRET) -> None:
-        """Be a correct dialer, to misbehave afterwards."""
+        """Complete a valid handshake, so that the test can misbehave afterward."""
         handshake = DialerHandshake(hello, secret, threading.get_ident().to_bytes(NONCE_BYTES, "big"))
         await self.send(frame(handshake.start()))
         while not handshake.done:

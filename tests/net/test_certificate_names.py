@@ -1,4 +1,4 @@
-"""Whom a certificate names: by which of its names, by wildcard, by address."""
+"""Tests matching a host against a certificate's DNS names, wildcards and IP addresses."""
 
 from __future__ import annotations
 
@@ -23,5 +23,5 @@ pytestmark = pytest.mark.fast
         ("email", "node-1", "node-1", False),
     ],
 )
-def test_whom_a_certificate_names(kind: str, value: str, host: str, is_it: bool) -> None:
+def test_certificate_name_matching(kind: str, value: str, host: str, is_it: bool) -> None:
     assert _matches(kind, value, host) is is_it

@@ -1,4 +1,4 @@
-"""The codec: what goes in comes out, and nothing that is not the protocol's gets in."""
+"""Checks that the msgpack codec round-trips valid values and rejects everything outside the protocol."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ values = st.recursive(
 
 @quick
 @given(values)
-def test_what_is_packed_is_unpacked(value: Any) -> None:
+def test_pack_unpack_round_trip(value: Any) -> None:
     assert unpack(pack(value)) == value
 
 
@@ -40,11 +40,11 @@ def test_what_is_packed_is_unpacked(value: Any) -> None:
 @example([1, 5, [0, 2**53, 60_000, b"n" * 300, "é", "x" * 40], [[[[[1]]]]]])
 @example([0] * 16)
 @example([b"x" * 600, "x" * 500])
-def test_the_quick_way_writes_what_msgpack_does(value: Any) -> None:
+def test_fast_encoder_matches_msgpack(value: Any) -> None:
     assert encode(value) in (None, msgpack.packb(value))
 
 
-def test_ordinary_messages_take_the_quick_way() -> None:
+def test_common_messages_use_fast_codec() -> None:
     acquire = (1 << 40, 7, (1, b"i" * 16, b"name", 60_000, 1, 0, 0, b"host:1", b""))
     assert encode(acquire) == msgpack.packb(acquire)
     grant = [1 << 40, [0, 1 << 52, 0, 60_000, False]]
@@ -53,13 +53,13 @@ def test_ordinary_messages_take_the_quick_way() -> None:
 
 @quick
 @given(st.recursive(st.booleans() | st.integers(-1, 2**64 - 1), st.lists))
-def test_the_quick_way_reads_whole_values_as_msgpack_does(value: Any) -> None:
+def test_fast_decoder_matches_msgpack(value: Any) -> None:
     data = msgpack.packb(value)
     assert repr(decode(data)) in ("None", repr(value))
     assert all(decode(other) is None for other in (data + b"\0", *(data[:size] for size in range(len(data)))))
 
 
-def test_text_and_bytes_stay_what_they_are() -> None:
+def test_str_and_bytes_keep_their_types() -> None:
     assert unpack(pack([b"a", "a", (1, 2)])) == [b"a", "a", [1, 2]]
 
 
@@ -73,7 +73,7 @@ def test_text_and_bytes_stay_what_they_are() -> None:
 @example(b"\x81\x90\x01")
 @example(b"\x91" * 5000 + b"\xc0")
 @example(b"\x81\xa1a" * 5000 + b"\xc0")
-def test_any_bytes_are_a_value_or_a_value_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:
         value = unpack(data)
     except ValueError:
@@ -104,7 +104,7 @@ def test_a_truncated_value_is_refused(value: Any, missing: int) -> None:
         pytest.param(b"\xc6" + (PEER_FRAME_MAX_BYTES).to_bytes(4, "big") + bytes(PEER_FRAME_MAX_BYTES), id="too large"),
     ],
 )
-def test_what_is_not_the_protocols_is_refused(data: bytes) -> None:
+def test_unsupported_msgpack_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - the type is the contract, the text is not
         unpack(data)
 
@@ -120,7 +120,7 @@ def test_depth_is_bounded() -> None:
 @pytest.mark.parametrize("levels", [DEPTH_MAX, 1000])
 @pytest.mark.parametrize("size", [HANDSHAKE_MAX_BYTES, 1 << 20])
 @pytest.mark.parametrize("whole", [False, True])
-def test_what_is_only_announced_takes_no_memory(levels: int, size: int, whole: bool) -> None:
+def test_declared_length_allocates_no_memory(levels: int, size: int, whole: bool) -> None:
     head = b"\xdd" + (size // 2).to_bytes(4, "big")
     if whole:
         head = b"\xdd\0\0\0\x01"
@@ -135,7 +135,7 @@ def test_what_is_only_announced_takes_no_memory(levels: int, size: int, whole: b
 
 
 def _tolerant(data: bytes) -> Any:
-    """msgpack with nothing refused but what is not msgpack."""
+    """Decode with the most permissive settings, which reject only invalid msgpack."""
     return msgpack.unpackb(
         data, raw=True, strict_map_key=False, unicode_errors="replace", ext_hook=lambda code, data: None
     )
@@ -155,7 +155,7 @@ pieces = st.sampled_from(
 @example(b"\xd8\x05" + bytes(16))
 @example(b"\xde\0\x01\xa1a\x90")
 @example(b"\xdf\0\0\0\x01\xa1a\x90")
-def test_what_is_taken_for_a_whole_value_is_one_and_nothing_else(data: bytes) -> None:
+def test_check_value_agrees_with_msgpack(data: bytes) -> None:
     try:
         check_value(data)
     except ValueError as error:
@@ -164,7 +164,7 @@ def test_what_is_taken_for_a_whole_value_is_one_and_nothing_else(data: bytes) ->
         with pytest.raises((ValueError, TypeError)):
             _tolerant(data)
     else:
-        # A key that is a list or a map is whole as well.
+        # A list or map used as a key is valid msgpack, although Python cannot hash it.
         with contextlib.suppress(TypeError):
             _tolerant(data)
 

@@ -1,4 +1,4 @@
-"""Where a name or a connection leads: names with several addresses, and connections that must not outlive their process in a child."""
+"""Tests outgoing connections: host names with several addresses, resolver failures, and forked children."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.fast
 
 
 @contextmanager
-def one_that_swallows(port: int) -> Iterator[str]:
-    """An address of this machine at which connections are neither made nor refused."""
+def hanging_address(port: int) -> Iterator[str]:
+    """Yield a local address at which connection attempts hang, because its backlog is full."""
     host = "127.0.0.2"
     with socket.socket() as listening:
         try:
@@ -43,7 +43,7 @@ def one_that_swallows(port: int) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_a_name_whose_first_address_swallows_everything_is_reached_at_its_second(
+def test_dial_falls_back_when_first_address_hangs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story() -> None:
@@ -52,9 +52,9 @@ def test_a_name_whose_first_address_swallows_everything_is_reached_at_its_second
         port = server.sockets[0].getsockname()[1]
 
         async def resolved(*args: Any, **more: Any) -> list[Any]:
-            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in (swallows, "127.0.0.1")]
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in (hanging, "127.0.0.1")]
 
-        with one_that_swallows(port) as swallows:
+        with hanging_address(port) as hanging:
             monkeypatch.setattr(loop, "getaddrinfo", resolved)
             transport, _ = await RealEnv(loop).dial(Address("some.name", port), asyncio.Protocol, 2.0)
             assert transport.get_extra_info("peername")[0] == "127.0.0.1"
@@ -65,7 +65,7 @@ def test_a_name_whose_first_address_swallows_everything_is_reached_at_its_second
 
 
 @pytest.mark.shows("D2")
-def test_a_connection_ends_with_the_process_that_made_it_although_a_child_of_it_lives() -> None:
+def test_forked_child_does_not_keep_connection_open() -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
@@ -95,7 +95,7 @@ def test_a_connection_ends_with_the_process_that_made_it_although_a_child_of_it_
     asyncio.run(story())
 
 
-def test_a_connection_that_comes_after_its_share_of_the_time_is_ended() -> None:
+def test_connection_established_after_timeout_is_closed() -> None:
     aborted: list[bool] = []
 
     class Transport:
@@ -118,16 +118,16 @@ def test_a_connection_that_comes_after_its_share_of_the_time_is_ended() -> None:
     assert aborted == [True]
 
 
-def test_nodes_that_had_no_thread_to_resolve_a_name_with_call_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_is_retried_when_resolver_thread_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         loop, calls = asyncio.get_running_loop(), 0
         resolve = loop.getaddrinfo
 
         async def resolved(*args: Any, **more: Any) -> Any:
             nonlocal calls
-            calls += "flags" not in more  # Who listens has some.
+            calls += "flags" not in more  # Count only dials. A lookup for listening passes flags.
             if "flags" not in more and calls <= 4:
-                # As of a ``ThreadPoolExecutor`` that has to grow.
+                # A ``ThreadPoolExecutor`` raises this when it cannot start another thread.
                 raise RuntimeError("can't start new thread")
             return await resolve(*args, **more)
 
@@ -144,8 +144,8 @@ def test_nodes_that_had_no_thread_to_resolve_a_name_with_call_again(monkeypatch:
     run(work, plain=True)
 
 
-def test_a_numeric_address_is_reached_while_names_keep_all_threads_of_the_resolver() -> None:
-    """As a peer's does whose name server is down: each call to it leaves a thread that waits for an answer, for half a minute perhaps."""
+def test_ip_address_is_dialed_while_resolver_threads_are_blocked() -> None:
+    """When a peer's DNS server is down, each lookup can block a resolver thread for half a minute."""
 
     async def story() -> None:
         loop, answered = asyncio.get_running_loop(), threading.Event()

@@ -1,4 +1,4 @@
-"""A real raft group under hostile input: no code runs, memory stays bounded, whoever is honest is served (G5, G6)."""
+"""Attacks a real Raft group, which must run no injected code, bound its memory, and keep serving (G5, G6)."""
 
 from __future__ import annotations
 
@@ -17,51 +17,60 @@ import tenure
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.protocol.limits import UNAUTHENTICATED_MAX
 from tenure.core.runtime.env import boot_clock
-from tests.net.attackers import babble, call, deaf, half_open, messages, refusal_of, say_and_listen, unfinished
+from tests.net.attackers import (
+    call,
+    half_open,
+    messages,
+    non_reading,
+    refusal_of,
+    send_and_read,
+    send_garbage,
+    unfinished,
+)
 from tests.net.connection_flood import ConnectionFlood
-from tests.net.proc_counters import Processor, peak_kb, processor_of, sockets_of
+from tests.net.proc_counters import CpuTimes, cpu_times_of, peak_kb, sockets_of
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 RSS_MAX_KB = 300 * 1024
-# Besides what the machine keeps it waiting for a processor.
+# The latency limit for a grant, excluding time spent waiting for a CPU.
 GRANT_MAX_S = 1.0
 GRANTS = 20
 GRANTS_WITHIN_S = 60.0
-# Where a busy machine keeps somebody waiting.
-PATIENCE_S = 60.0
-# Of the time in which it could run: who waits longer shows nothing of a siege.
+# A generous timeout, because the machine may be busy.
+TIMEOUT_S = 60.0
+# Skip the test if the processes wait for a CPU for more than this fraction of their runnable time.
 STARVED = 0.9
-# More than are closed for being silent, a thousand in HANDSHAKE_TIMEOUT_S: so the oldest go for the newest, and as many always stand.
+# Connect faster than idle handshakes time out (1,000 per HANDSHAKE_TIMEOUT_S), so that the node stays at its limit and
+# keeps evicting the oldest.
 SILENT_PER_S = 300
 SPARE = 200
-# At every look: what is closed for a newer one is seen to be gone a moment before that one is seen.
+# The minimum number of attacker sockets in each sample. It is below the limit because an evicted socket disappears just
+# before its replacement appears.
 STANDING = UNAUTHENTICATED_MAX * 9 // 10
 DRIPS = 200
 GARBAGE_PER_S = 100
-DEAF = 40
+NON_READING = 40
 HALF_OPEN = 20
 LEASES = 250
-DESCRIPTORS = 3 * (UNAUTHENTICATED_MAX + SPARE + DRIPS + GARBAGE_PER_S + 2 * DEAF + HALF_OPEN) + 500
-CAME_LEAST = {
+DESCRIPTORS = 3 * (UNAUTHENTICATED_MAX + SPARE + DRIPS + GARBAGE_PER_S + 2 * NON_READING + HALF_OPEN) + 500
+MIN_COMPLETED = {
     "silent": UNAUTHENTICATED_MAX,
     "drip": DRIPS,
     "garbage": 100,
-    "deaf": DEAF * 3 // 4,
-    "unfinished": DEAF * 3 // 4,
+    "non-reading": NON_READING * 3 // 4,
+    "unfinished": NON_READING * 3 // 4,
     "half open": HALF_OPEN,
 }
 
 
 @pytest.mark.shows("G6")
-def test_what_strangers_say_first_is_refused_and_runs_nothing(tmp_path: Path) -> None:
+def test_malicious_first_messages_are_rejected(tmp_path: Path) -> None:
     bomb = tmp_path / "the bomb went off"
     with NodeGroup(tmp_path, size=1) as group:
         (node,) = group.nodes
         codes = [
-            refusal_of(say_and_listen(node.address, said))
-            for said in messages(bomb, random.Random(6))
-            if len(said) >= 4
+            refusal_of(send_and_read(node.address, said)) for said in messages(bomb, random.Random(6)) if len(said) >= 4
         ]
         assert set(codes) <= {"protocol", "member", "identity", "tls", ""}
         assert codes.count("protocol") + codes.count("tls") > len(codes) * 3 // 4
@@ -72,75 +81,80 @@ def test_what_strangers_say_first_is_refused_and_runs_nothing(tmp_path: Path) ->
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks at processes in /proc")
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="requires /proc")
 @pytest.mark.timeout(600)
 @pytest.mark.shows("G5")
-def test_a_group_under_siege_grants_within_a_second_and_stays_small(tmp_path: Path) -> None:
-    """Per node a thousand silent connections that stand while grants are timed; then besides two hundred slow ones, a flood of pickles,
-    random bytes and 4 GiB headers, forty known clients that ask and do not read, forty that never finish a frame, and half-open ones."""
+def test_group_under_attack_grants_quickly_with_bounded_memory(tmp_path: Path) -> None:
+    """Time grants while each node has 1,000 idle connections, and then again with further attacks.
+
+    These add 200 slow handshakes, a flood of pickles, random bytes and 4 GiB headers, 40 authenticated clients that
+    never read, 40 that never finish a frame, and half-open connections.
+    """
     allow_descriptors(DESCRIPTORS)
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit != resource.RLIM_INFINITY and limit < DESCRIPTORS:
-        pytest.skip(f"the siege needs {DESCRIPTORS} file descriptors, and this process may have {limit}")
+        pytest.skip(f"the test needs {DESCRIPTORS} file descriptors, but the limit is {limit}")
     bomb = tmp_path / "the bomb went off"
-    with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=PATIENCE_S) as coordinator:
+    with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator:
         text = {"text": "x" * 4000}
         held: list[Any] = [
             coordinator.acquire(f"held/{number}", metadata=text, lease_time=600) for number in range(LEASES)
         ]
         assert all(held)
-        siege = ConnectionFlood()
-        honest = Honest(group, coordinator, siege)
-        excuse = ""
+        attack = ConnectionFlood()
+        legitimate = LegitimateClient(group, coordinator, attack)
+        skip_reason = ""
         try:
-            with siege.laid():
-                _endure(honest, group, siege, bomb)
+            with attack.running():
+                _run_attack(legitimate, group, attack, bomb)
         except (AssertionError, tenure.CoordinationError) as error:
-            excuse = honest.excuse()
-            if not excuse:
+            skip_reason = legitimate.skip_reason()
+            if not skip_reason:
                 raise AssertionError(
-                    f"{error}\n{siege.came}, turned away {siege.turned_away}, faults {siege.faults}"
+                    f"{error}\n{attack.completed}, turned away {attack.disconnected}, faults {attack.faults}"
                 ) from error
         peaks = {node.address: peak_kb(node.pid) for node in group.nodes}
         assert max(peaks.values()) < RSS_MAX_KB, peaks
         assert not [node.address for node in group.nodes if "Traceback" in node.log()], group.logs()
         assert not bomb.exists()
-        if excuse:
-            pytest.skip(excuse)
-        assert all(lease.release() for lease in held[:5]), "what was held is held"
+        if skip_reason:
+            pytest.skip(skip_reason)
+        assert all(lease.release() for lease in held[:5]), "existing leases must survive the attack"
 
 
-def _endure(honest: Honest, group: NodeGroup, siege: ConnectionFlood, bomb: Path) -> None:
+def _run_attack(legitimate: LegitimateClient, group: NodeGroup, attack: ConnectionFlood, bomb: Path) -> None:
     for node in group.nodes:
-        siege.flood("silent", [functools.partial(call, node.address)], SILENT_PER_S, UNAUTHENTICATED_MAX + SPARE)
-    took = honest.grants("silent")
+        attack.flood("silent", [functools.partial(call, node.address)], SILENT_PER_S, UNAUTHENTICATED_MAX + SPARE)
+    took = legitimate.grants("silent")
     for number, node in enumerate(group.nodes):
-        _besiege(siege, node.address, number, bomb)
-    took += honest.grants("all")
-    siege.wait()
-    leader = group.leader(PATIENCE_S)
-    eventually(lambda: "budget.exceeded what=unread answers" in leader.log(), PATIENCE_S, "who does not read is closed")
-    took += honest.grants("afterwards")
+        _start_attacks(attack, node.address, number, bomb)
+    took += legitimate.grants("all")
+    attack.wait()
+    leader = group.leader(TIMEOUT_S)
+    eventually(lambda: "budget.exceeded what=unread replies" in leader.log(), TIMEOUT_S, "slow readers are closed")
+    took += legitimate.grants("afterwards")
     assert max(grant.own_s for grant in took) < GRANT_MAX_S, sorted(took, key=lambda grant: -grant.own_s)[:5]
-    assert not siege.faults
-    for what, least in CAME_LEAST.items():
-        assert siege.came[what] >= least * len(group.nodes), what
+    assert not attack.faults
+    for what, least in MIN_COMPLETED.items():
+        assert attack.completed[what] >= least * len(group.nodes), what
 
 
-def _besiege(siege: ConnectionFlood, address: str, number: int, bomb: Path) -> None:
+def _start_attacks(attack: ConnectionFlood, address: str, number: int, bomb: Path) -> None:
     said = messages(bomb, random.Random(number))
-    siege.flood("garbage", [functools.partial(babble, address, text) for text in said], GARBAGE_PER_S, GARBAGE_PER_S)
-    siege.drip(address, DRIPS)
-    for index in range(DEAF):
+    attack.flood(
+        "garbage", [functools.partial(send_garbage, address, text) for text in said], GARBAGE_PER_S, GARBAGE_PER_S
+    )
+    attack.drip(address, DRIPS)
+    for index in range(NON_READING):
         client = 1_000 * number + index
-        siege.lead("deaf", functools.partial(deaf, address, client, 12))
-        siege.lead("unfinished", functools.partial(unfinished, address, 500 + client))
+        attack.lead("non-reading", functools.partial(non_reading, address, client, 12))
+        attack.lead("unfinished", functools.partial(unfinished, address, 500 + client))
     for _ in range(HALF_OPEN):
-        siege.lead("half open", functools.partial(half_open, address))
+        attack.lead("half open", functools.partial(half_open, address))
 
 
 class Grant(NamedTuple):
-    """``took_s``: of which the nodes and the client waited ``waited_s`` for a processor, one after the other or at the same time."""
+    """The timing of one grant. ``waited_s`` is the total time that the nodes and the client waited for a CPU."""
 
     name: str
     took_s: float
@@ -151,55 +165,55 @@ class Grant(NamedTuple):
         return self.took_s - self.waited_s
 
 
-class Honest:
-    """Who is served while the strangers stand. To be made before they come."""
+class LegitimateClient:
+    """A legitimate client that measures grants during the attack. Create it before the attack starts."""
 
-    def __init__(self, group: NodeGroup, coordinator: tenure.Coordinator, siege: ConnectionFlood) -> None:
+    def __init__(self, group: NodeGroup, coordinator: tenure.Coordinator, attack: ConnectionFlood) -> None:
         self._group = group
         self._coordinator = coordinator
-        self._siege = siege
-        self._began = self._processor()
+        self._attack = attack
+        self._began = self._cpu_times()
         self._before = {node.address: sockets_of(node.pid) for node in group.nodes}
 
     def stand(self) -> bool:
-        """Whether each node has as many strangers as it takes."""
+        """Return whether every node is close to its limit of unauthenticated connections."""
         return all(sockets_of(node.pid) - self._before[node.address] >= STANDING for node in self._group.nodes)
 
     def grants(self, name: str) -> list[Grant]:
-        """Some grants, of which GRANTS began and ended while the strangers stood; every other one to a client that has just come."""
+        """Acquire leases until ``GRANTS`` of them were granted under full load. Every other one uses a new client."""
         took: list[Grant] = []
         counted = 0
         until = boot_clock() + GRANTS_WITHIN_S
         while counted < GRANTS:
-            assert boot_clock() < until, f"only {counted} of {len(took)} grants were made while the strangers stood"
+            assert boot_clock() < until, f"only {counted} of {len(took)} grants were made under full load"
             stood = self.stand()
             took.append(self._grant(f"{name}/{len(took)}", new=len(took) % 2 == 1))
             counted += stood and self.stand()
         return took
 
-    def excuse(self) -> str:
-        """Whether the machine has kept the nodes and their client from running, so that no time shows anything; empty: it has not."""
-        had = self._processor().since(self._began)
+    def skip_reason(self) -> str:
+        """Return a reason to skip the test if CPU starvation makes the timings meaningless, or an empty string."""
+        had = self._cpu_times().since(self._began)
         if had.waited_s < STARVED * (had.ran_s + had.waited_s):
             return ""
-        return f"others have the processors: what is besieged ran for {had.ran_s:.1f} s and waited for {had.waited_s:.1f} s"
+        return f"the machine is too busy: the processes ran for {had.ran_s:.1f} s and waited for {had.waited_s:.1f} s"
 
     def _grant(self, name: str, new: bool) -> Grant:
-        at, before = boot_clock(), self._processor()
+        at, before = boot_clock(), self._cpu_times()
         with self._client(new) as client:
             lease = client.acquire(name)
-            grant = Grant(name, boot_clock() - at, self._processor().since(before).waited_s)
+            grant = Grant(name, boot_clock() - at, self._cpu_times().since(before).waited_s)
             assert lease is not None
             assert lease.release()
         return grant
 
     def _client(self, new: bool) -> AbstractContextManager[tenure.Coordinator]:
-        return tenure.connect(self._group.endpoints, timeout=PATIENCE_S) if new else nullcontext(self._coordinator)
+        return tenure.connect(self._group.endpoints, timeout=TIMEOUT_S) if new else nullcontext(self._coordinator)
 
-    def _processor(self) -> Processor:
-        """Of the nodes and this process, without the attackers."""
+    def _cpu_times(self) -> CpuTimes:
+        """Return the combined CPU times of the nodes and this process, excluding the attacker threads."""
         parts = [
-            processor_of(os.getpid(), self._siege.threads()),
-            *(processor_of(node.pid) for node in self._group.nodes),
+            cpu_times_of(os.getpid(), self._attack.threads()),
+            *(cpu_times_of(node.pid) for node in self._group.nodes),
         ]
-        return Processor(sum(part.ran_s for part in parts), sum(part.waited_s for part in parts))
+        return CpuTimes(sum(part.ran_s for part in parts), sum(part.waited_s for part in parts))

@@ -1,4 +1,4 @@
-"""What all connections of a node may hold together: the heaviest go first, and the light ones are served on (G5)."""
+"""Checks that a node over its memory budget closes the largest consumers and keeps serving the others (G5)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class BufferOwner:
         self.size = 0
 
 
-def test_the_heaviest_go_until_a_quarter_is_free() -> None:
+def test_largest_buffers_are_closed_until_quarter_is_free() -> None:
     budget = MemoryBudget(1_000_000, "answers")
     holders = [BufferOwner(size) for size in (400_000, 100_000, 300_000, 150_000)]
     for holder in holders:
@@ -43,11 +43,11 @@ def test_the_heaviest_go_until_a_quarter_is_free() -> None:
     last = BufferOwner(50_001)
     budget.note(last, last.size)
     assert [len(holder.reasons) for holder in holders] == [1, 0, 0, 0]
-    assert "1000001 bytes of answers together, more than 1000000" in holders[0].reasons[0]
+    assert "1000001 bytes for answers, more than the limit of 1000000" in holders[0].reasons[0]
     assert budget._total == 600_001
 
 
-def test_who_has_let_go_since_is_not_closed() -> None:
+def test_drained_buffer_is_not_closed() -> None:
     budget = MemoryBudget(1_000_000, "answers")
     fast, slow = BufferOwner(900_000), BufferOwner(200_000)
     budget.note(fast, fast.size)
@@ -59,7 +59,7 @@ def test_who_has_let_go_since_is_not_closed() -> None:
     assert len(budget._notes) == 1
 
 
-def test_the_total_is_the_sum_of_the_notes_whatever_comes_and_goes() -> None:
+def test_total_matches_recorded_sizes() -> None:
     rng = random.Random(7)
     budget, holders = MemoryBudget(15_000_000, "answers"), [BufferOwner() for _ in range(100)]
     for _ in range(5_000):
@@ -80,16 +80,16 @@ def test_the_total_is_the_sum_of_the_notes_whatever_comes_and_goes() -> None:
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.shows("G5")
-def test_clients_that_do_not_read_are_closed_together_before_they_fill_the_memory(
+def test_slow_readers_are_closed_when_total_exceeds_budget(
     plain: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each of them stays below what one may hold; the ones that hold least are left alone, and so is who reads."""
+    """Each client stays below the per-client limit. Clients with small buffers, or that do read, are unaffected."""
     monkeypatch.setattr("tenure.cluster.net.node_network.CLIENTS_OUTPUT_MAX_BYTES", 16 * MIB)
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        deaf = [Raw(node.address) for _ in range(8)]
-        for number, raw in enumerate(deaf):
+        non_reading = [Raw(node.address) for _ in range(8)]
+        for number, raw in enumerate(non_reading):
             await raw.shake(client(f"deaf:{number}"))
         await until(lambda: len(node.clients) == 8, "they are in")
         reader: list[bytes] = []
@@ -101,14 +101,14 @@ def test_clients_that_do_not_read_are_closed_together_before_they_fill_the_memor
                 if server_end.reason is None:
                     server_end.write(bytes(MIB // (1 if number < 4 else 16)))
             assert node.net._output._total <= 16 * MIB
-        await until(lambda: len(node.ends) >= 2, "some are told")
-        assert all("unread answers together" in end for end in node.ends)
+        await until(lambda: len(node.ends) >= 2, "some are closed")
+        assert all("bytes for unread replies" in end for end in node.ends)
         heavy, light = node.clients[:4], node.clients[4:8]
         assert any(end.reason for end in heavy)
         assert not any(end.reason for end in light)
         connection.write(b"still here")
-        await until(lambda: reader == [b"still here"], "who reads is served")
-        for raw in deaf:
+        await until(lambda: reader == [b"still here"], "the reading client is served")
+        for raw in non_reading:
             raw.close()
         connection.close()
         await until(lambda: len(node.ends) == 9, "all gone")
@@ -118,25 +118,23 @@ def test_clients_that_do_not_read_are_closed_together_before_they_fill_the_memor
 
     with caplog.at_level(logging.WARNING):
         run(work, plain=plain)
-    assert "budget.exceeded what=unread answers" in caplog.text
+    assert "budget.exceeded what=unread replies" in caplog.text
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.shows("G5")
-def test_what_a_closed_connection_has_yet_to_send_counts_until_it_is_gone(
-    plain: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Or a client that is closed, and comes again, fills the memory with answers that it never reads."""
+def test_closed_connection_counts_until_buffer_is_flushed(plain: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a client could fill the node's memory with unread replies by reconnecting after each close."""
     monkeypatch.setattr("tenure.cluster.net.node_network.CLIENTS_OUTPUT_MAX_BYTES", 16 * MIB)
-    # However slow the machine is, none of them is gone by itself before the last one has come.
+    # Keep the closed connections lingering until the last one has connected, even on a slow machine.
     monkeypatch.setattr("tenure.cluster.net.stream.LINGER_S", 60.0)
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        deaf = []
+        non_reading = []
         for number in range(1, 7):
-            deaf.append(Raw(node.address))
-            await deaf[-1].shake(client(f"deaf:{number}"))
+            non_reading.append(Raw(node.address))
+            await non_reading[-1].shake(client(f"deaf:{number}"))
             await until(lambda number=number: len(node.clients) == number, "it is in")  # type: ignore[misc]
             node.clients[-1].write(bytes(12 * MIB))
             node.clients[-1].close("protocol error")
@@ -144,7 +142,7 @@ def test_what_a_closed_connection_has_yet_to_send_counts_until_it_is_gone(
             sockets: list[Any] = list(node.net._open_sockets._transports)
             assert sum(transport.get_write_buffer_size() for transport in sockets) <= 16 * MIB
         assert node.net._output._total > 0
-        for raw in deaf:
+        for raw in non_reading:
             raw.close()
         await until(lambda: not node.net._open_sockets, "all gone")
         assert node.net._output._total == 0

@@ -1,4 +1,4 @@
-"""Bytes become frames, however they are cut; and nothing comes after a close."""
+"""Tests splitting a peer's byte stream into frames, and that nothing is delivered after a close."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ HELLO = Hello("peer", "b:1", b"B" * 16)
 
 
 class Transport:
-    """Just enough of one: remembers what was written and how it ended."""
+    """A minimal fake transport that records what was written and whether it was aborted."""
 
     def __init__(self) -> None:
         self.written: list[bytes] = []
         self.aborted = False
 
     def get_extra_info(self, name: str) -> None:
-        """It has no socket."""
+        """Return None, because this transport has no socket."""
 
     def set_write_buffer_limits(self, high: int) -> None:
         self.high = high
@@ -50,7 +50,7 @@ def stream(on_frame: Any) -> PeerStream:
     loop = asyncio.new_event_loop()
     env = RealEnv(loop)
     loop.close()
-    # Nothing here waits, so that the loop's turn never comes.
+    # The loop never runs in these tests, so discard scheduled callbacks.
     env.call_soon = lambda fn, *args: None  # type: ignore[assignment]
     sink = FrameSink()
     sink.on_frame = on_frame
@@ -61,7 +61,7 @@ def stream(on_frame: Any) -> PeerStream:
 
 @quick
 @given(st.lists(st.binary(max_size=40), max_size=12), st.data())
-def test_however_bytes_are_cut_the_same_frames_come(payloads: list[bytes], data: st.DataObject) -> None:
+def test_frames_are_independent_of_chunk_boundaries(payloads: list[bytes], data: st.DataObject) -> None:
     got: list[bytes] = []
     reader = stream(lambda peer, payload: got.append(payload))
     rest = b"".join(frame(payload) for payload in payloads)
@@ -69,14 +69,14 @@ def test_however_bytes_are_cut_the_same_frames_come(payloads: list[bytes], data:
         size = data.draw(st.integers(1, len(rest)))
         reader.data_received(rest[:size])
         rest = rest[size:]
-    # An empty frame is a sign of life and never delivered.
+    # An empty frame is a keepalive, and is never delivered.
     assert got == [payload for payload in payloads if payload]
     assert reader.reason is None
 
 
 @quick
 @given(st.binary(max_size=300), st.integers(1, 50))
-def test_any_bytes_are_frames_or_the_end(junk: bytes, size: int) -> None:
+def test_arbitrary_bytes_yield_frames_or_close(junk: bytes, size: int) -> None:
     got: list[bytes] = []
     reader = stream(lambda peer, payload: got.append(payload))
     for start in range(0, len(junk), size):
@@ -99,7 +99,7 @@ def test_nothing_is_delivered_after_a_close_within_a_delivery() -> None:
     assert reader.transport.aborted
 
 
-def test_the_first_reason_is_the_reason() -> None:
+def test_first_close_reason_is_kept() -> None:
     reader = stream(lambda peer, payload: None)
     reader.close("first")
     reader.close("second")

@@ -1,4 +1,4 @@
-"""A socket that a caller's thread and the I/O thread share: every byte reaches the right one, once and in order."""
+"""Checks that a socket shared by a calling thread and the I/O thread delivers each byte once, to the right thread."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def ask(shared: SharedSocket, waiting: dict[int, Any], within_ms: int = 2000) ->
 
 
 def answering(theirs: socket.socket, *pieces: bytes) -> threading.Thread:
-    """The other side reads the question, then sends the pieces."""
+    """Start a thread that reads one request and then sends ``pieces``."""
 
     def answer() -> None:
         theirs.recv(100)
@@ -84,7 +84,7 @@ def test_the_caller_gets_its_reply_and_the_io_thread_does_not_wake(pair: tuple[S
     [reply(7), reply(7) + reply(NUMBER), reply(NUMBER) + reply(7), reply(NUMBER)[:5], reply(NUMBER, b"x" * 2000)],
     ids=["a reply to another", "another first", "another after it", "a part of it", "a long one"],
 )
-def test_everything_else_goes_to_the_io_thread(pair: tuple[SharedSocket, socket.socket], data: bytes) -> None:
+def test_unexpected_data_goes_to_io_thread(pair: tuple[SharedSocket, socket.socket], data: bytes) -> None:
     shared, theirs = pair
     waiting: dict[int, Any] = {}
     thread = answering(theirs, data)
@@ -129,7 +129,7 @@ def test_the_io_thread_reads_the_reply_to_a_caller_that_cannot_block(pair: tuple
     assert shared.read() == reply(NUMBER)
 
 
-def test_the_io_thread_may_write_while_a_caller_waits_and_reads_nothing(
+def test_io_thread_can_write_but_not_read_while_caller_waits(
     pair: tuple[SharedSocket, socket.socket],
 ) -> None:
     shared, theirs = pair
@@ -164,7 +164,7 @@ def test_a_signal_hands_the_reply_to_the_io_thread_before_its_handler_runs(
     assert seen == [reply(NUMBER)]
 
 
-def test_the_end_of_the_connection(pair: tuple[SharedSocket, socket.socket]) -> None:
+def test_close_wakes_waiting_caller(pair: tuple[SharedSocket, socket.socket]) -> None:
     shared, theirs = pair
     waiting: dict[int, Any] = {}
     timer = threading.Timer(0.05, shared.close)
@@ -178,7 +178,7 @@ def test_the_end_of_the_connection(pair: tuple[SharedSocket, socket.socket]) -> 
     assert theirs.recv(100) == frame(b"question")
 
 
-def test_what_the_system_does_not_take_is_kept_in_order(pair: tuple[SharedSocket, socket.socket]) -> None:
+def test_unsent_data_is_buffered_in_order(pair: tuple[SharedSocket, socket.socket]) -> None:
     shared, theirs = pair
     data = bytes(range(256)) * 8192
     left = shared.write(data)
@@ -192,7 +192,7 @@ def test_what_the_system_does_not_take_is_kept_in_order(pair: tuple[SharedSocket
     assert received == data + b"end"
 
 
-def test_where_sockets_cannot_be_shared_the_connection_stays_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_connection_is_used_if_sharing_is_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(fd: int, on_behind: object) -> SharedSocket:
         raise OSError(errno.ENOSYS, "not on this system")
 

@@ -1,4 +1,4 @@
-"""What a TLS connection keeps of what went through it: next to nothing, since a node has ten thousand of them (G5)."""
+"""Checks that a TLS connection retains little memory, because a node may have 10,000 of them (G5)."""
 
 from __future__ import annotations
 
@@ -38,12 +38,10 @@ def resident() -> int:
     return int(STATM.read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
 
 
-@pytest.mark.skipif(not STATM.exists(), reason="this system does not tell how much memory a process has")
+@pytest.mark.skipif(not STATM.exists(), reason="requires /proc/self/statm")
 @pytest.mark.parametrize("sender", [0, 1], ids=["a request", "an answer"])
 @pytest.mark.shows("G5")
-def test_a_connection_keeps_no_memory_of_the_most_that_went_through_it(
-    sender: int, credentials: tuple[Credentials, Credentials]
-) -> None:
+def test_connection_does_not_retain_peak_buffer(sender: int, credentials: tuple[Credentials, Credentials]) -> None:
     nodes = []
     before = resident()
     for _ in range(100):
@@ -55,7 +53,7 @@ def test_a_connection_keeps_no_memory_of_the_most_that_went_through_it(
 
 
 @pytest.mark.shows("G5")
-def test_what_comes_after_the_other_sides_farewell_is_not_kept(credentials: tuple[Credentials, Credentials]) -> None:
+def test_data_after_close_notify_is_discarded(credentials: tuple[Credentials, Credentials]) -> None:
     caller, node = connected(credentials)
     caller.send(b"the last word")
     caller.end()

@@ -60,13 +60,13 @@ def release(name: bytes = b"job", token: int = 9, outcome: int = 1) -> Operation
 
 
 def cut(data: bytes, places: Iterable[int]) -> list[bytes]:
-    """``data`` in pieces, cut at the given places."""
+    """Split ``data`` at the given offsets."""
     edges = [0, *sorted(min(place, len(data)) for place in places), len(data)]
     return [data[a:b] for a, b in pairwise(edges)]
 
 
 def uint_in_width(value: int, width: int) -> bytes:
-    """An unsigned integer in 1, 2, 4 or 8 bytes, or a fixint where it fits (width 0)."""
+    """Encode an unsigned integer in at least ``width`` bytes. Width 0 means a fixint, if the value fits."""
     if width == 0 and value < 128:
         return bytes([value])
     width = next(w for w in (1, 2, 4, 8) if w >= width and value < 1 << (8 * w))
@@ -90,7 +90,7 @@ _odd = st.one_of(
     st.none(), st.booleans(), st.integers(-5, 5), st.text(max_size=3), st.floats(), st.just([]), st.just({})
 )
 
-# Mostly operations that are right in all arguments but perhaps one.
+# These operations are mostly valid, or have one invalid argument.
 operations: st.SearchStrategy[Operation] = st.one_of(
     st.tuples(
         st.just(1),
@@ -115,7 +115,7 @@ operations: st.SearchStrategy[Operation] = st.one_of(
 
 @st.composite
 def encoded_operations(draw: st.DrawFn) -> bytes:
-    """An operation with integers of any width, sometimes with a missing, extra or wrong argument."""
+    """Generate an operation with integers of any width, sometimes with a missing, extra or invalid argument."""
     operation = draw(operations)
     change = draw(st.integers(0, 9))
     if change == 0:

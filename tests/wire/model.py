@@ -21,7 +21,7 @@ class Unreadable(Exception):
 
 
 class Parser:
-    """Reads the encodings that the hot path accepts."""
+    """Parses the subset of msgpack that the fast path accepts."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -70,7 +70,7 @@ class Parser:
 
 
 def read_operation(data: bytes) -> tuple[int, bytes]:
-    """(code, name or empty) of an operation for the hot path; raises Unreadable for any other."""
+    """Return the code and lease name (or empty) of a fast-path operation. Raises Unreadable for any other."""
     parser = Parser(data)
     arity = parser.array()
     code = parser.uint()
@@ -128,7 +128,7 @@ class ModelRequestQueue:
         )
 
     def offer(self, conn_id: int, payload: bytes) -> bool:
-        """Whether the hot path accepted the payload."""
+        """Queue the payload if the fast path can handle it, and return whether it did."""
         parser = Parser(payload)
         try:
             if parser.array() != 3:
@@ -206,7 +206,7 @@ class ModelReader:
         self.broken = False
 
     def feed(self, data: bytes) -> list[bytes] | None:
-        """The diverted payloads; None if the stream is broken."""
+        """Return the payloads that are left to Python, or None if the stream is invalid."""
         diverted: list[bytes] = []
         self.data += data
         while not self.broken and len(self.data) >= 4:

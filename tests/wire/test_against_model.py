@@ -1,4 +1,4 @@
-"""Random sequences of calls: the compiled queue and the model agree on every byte."""
+"""Checks that the compiled request queue and its Python model agree on random sequences of calls."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _answers = st.one_of(
 class WireMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        # Small limits, so that a short program meets each of them.
+        # Use small limits, so that even a short sequence reaches each of them.
         shape: dict[str, Any] = {"level": 1, "max_ops": 5, "max_bytes": 700, "queue_max": 8}
         self.queue = RequestQueue(**shape)
         self.model = ModelRequestQueue(**shape)

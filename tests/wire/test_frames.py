@@ -1,4 +1,4 @@
-"""Splitting bytes into frames: cuts at every place, limits, hostile input."""
+"""Tests splitting a byte stream into frames: chunk boundaries, size limits and malicious input."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def sealed_operations(queue: RequestQueue) -> bytes:
 
 
 def taken(operation: Any) -> bool:
-    """Whether the hot path accepts an operation unchanged. Otherwise it must return the whole payload."""
+    """Return whether the fast path accepts an operation, and check that its bytes are unchanged either way."""
     queue = new_queue()
     diverted = FrameReader(queue, 1, FRAME_MAX_BYTES).feed(request(1, operation))
     if diverted:
@@ -63,7 +63,7 @@ MIXED = [
 ]
 
 
-def test_cut_at_any_place_a_stream_gives_the_same_nothing_lost() -> None:
+def test_stream_split_at_any_offset_nothing_lost() -> None:
     stream = b"".join(request(rid, operation) for rid, operation in enumerate(MIXED, 1))
     hot = b"".join(msgpack.packb(op) for op in MIXED if op[0] in (1, 4, 5, 6, 13))
     slow = [payload(rid, op) for rid, op in enumerate(MIXED, 1) if op[0] not in (1, 4, 5, 6, 13)]
@@ -74,7 +74,7 @@ def test_cut_at_any_place_a_stream_gives_the_same_nothing_lost() -> None:
         assert sealed_operations(queue) == hot
 
 
-def test_byte_by_byte_a_stream_gives_the_same_nothing_lost() -> None:
+def test_stream_fed_byte_by_byte_nothing_lost() -> None:
     stream = b"".join(request(rid, operation) for rid, operation in enumerate(MIXED, 1))
     queue = new_queue()
     reader = FrameReader(queue, 1, FRAME_MAX_BYTES)
@@ -119,7 +119,7 @@ def test_byte_by_byte_a_stream_gives_the_same_nothing_lost() -> None:
         ([13, ID, b"job", 1], [13, ID, b"job", b"1"]),
     ],
 )
-def test_limits_from_both_sides_the_batch_holds_only_what_the_table_can_read(good: Operation, bad: Operation) -> None:
+def test_fast_path_accepts_only_arguments_in_range(good: Operation, bad: Operation) -> None:
     assert taken(good)
     assert not taken(bad)
 
@@ -142,7 +142,7 @@ def test_limits_from_both_sides_the_batch_holds_only_what_the_table_can_read(goo
         None,
     ],
 )
-def test_everything_but_hot_operations_goes_to_python(operation: Any) -> None:
+def test_other_operations_are_left_to_python(operation: Any) -> None:
     assert not taken(operation)
 
 
@@ -154,33 +154,33 @@ def test_a_request_id_is_a_positive_number(rid: Any) -> None:
 
 
 @pytest.mark.parametrize("extra", [b"\x00", b"\xc1", b"\x93"])
-def test_bytes_after_the_request_make_it_odd(extra: bytes) -> None:
+def test_request_with_trailing_bytes_is_left_to_python(extra: bytes) -> None:
     odd = payload(1, renew()) + extra
     assert FrameReader(new_queue(), 1, FRAME_MAX_BYTES).feed(frame(odd)) == [odd]
 
 
-def test_every_prefix_of_a_request_is_diverted_whole_never_read_past_the_frame() -> None:
+def test_parser_never_reads_past_truncated_frame() -> None:
     whole = payload(1, acquire(metadata=b"m" * 300))
     for size in range(1, len(whole)):
         queue = new_queue()
-        # The bytes behind the frame would complete it, if the parser looked there: they are in the same buffer.
+        # The missing bytes follow in the same buffer, so a parser that read past the frame would find them.
         rest = whole[size:]
         diverted = FrameReader(queue, 1, FRAME_MAX_BYTES).feed(frame(whole[:size]) + frame(rest))
         assert diverted == [whole[:size], rest]
         assert queue.queued == 0
 
 
-def test_the_frame_limit_from_both_sides() -> None:
+def test_frame_size_limit_boundary() -> None:
     reader = FrameReader(new_queue(), 1, 10)
     assert reader.feed(frame(b"\xc4" + b"x" * 9)) == [b"\xc4" + b"x" * 9]
-    with pytest.raises(WireError, match="11 bytes is longer than 10"):
+    with pytest.raises(WireError, match="11 bytes exceeds the limit of 10"):
         reader.feed(b"\x00\x00\x00\x0b")
     with pytest.raises(WireError, match="earlier"):
         reader.feed(frame(b"ok"))
 
 
 @pytest.mark.parametrize("place", range(5))
-def test_a_bad_length_is_found_wherever_it_is_cut(place: int) -> None:
+def test_invalid_length_is_detected_at_any_split(place: int) -> None:
     for bad in (b"\x00\x00\x00\x00", b"\x00\x10\x00\x01", b"\xff\xff\xff\xff"):
         reader = FrameReader(new_queue(), 1, FRAME_MAX_BYTES)
         first, second = cut(bad + b"xyz", [place])
@@ -198,13 +198,13 @@ def test_hot_operations_before_a_bad_length_stay_queued_until_dropped() -> None:
     assert queue.drop(3) == 1
 
 
-def test_an_announced_length_takes_no_memory() -> None:
+def test_declared_length_allocates_no_memory() -> None:
     queue = new_queue()
     readers = [FrameReader(queue, i, FRAME_MAX_BYTES) for i in range(2000)]
     before = resident_bytes()
     for reader in readers:
         reader.feed(FRAME_MAX_BYTES.to_bytes(4, "big") + b"x" * 10)
-    # Had each taken what it was announced, it would be 2 GB.
+    # If each reader had allocated the declared length, they would use 2 GB.
     assert resident_bytes() - before < 64 << 20
 
 
@@ -231,7 +231,7 @@ def test_hot_operations_make_no_python_objects() -> None:
 
 @given(data=st.binary(max_size=300), places=st.lists(st.integers(0, 300), max_size=5))
 @settings(deadline=None)
-def test_garbage_never_does_more_than_divert_or_end_the_stream(data: bytes, places: list[int]) -> None:
+def test_garbage_is_left_to_python_or_raises_wire_error(data: bytes, places: list[int]) -> None:
     queue = new_queue()
     reader = FrameReader(queue, 1, 200)
     out = []
@@ -246,7 +246,7 @@ def test_garbage_never_does_more_than_divert_or_end_the_stream(data: bytes, plac
 
 @given(flips=st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), min_size=1, max_size=3))
 @settings(deadline=None)
-def test_a_request_with_changed_bytes_is_taken_as_it_is_or_diverted_as_it_is(flips: list[tuple[int, int]]) -> None:
+def test_corrupted_request_is_passed_on_unchanged(flips: list[tuple[int, int]]) -> None:
     changed = bytearray(payload(1, acquire(metadata=b"m" * 40)))
     for place, value in flips:
         changed[place % len(changed)] = value
@@ -268,6 +268,6 @@ def test_feed_takes_bytes_only() -> None:
 
 
 @pytest.mark.parametrize("frame_max", [0, -1, 2**31])
-def test_the_frame_limit_itself_has_a_range(frame_max: int) -> None:
+def test_frame_max_is_validated(frame_max: int) -> None:
     with pytest.raises(ValueError, match="frame_max"):
         FrameReader(new_queue(), 1, frame_max)

@@ -1,4 +1,4 @@
-"""The request queue: what it accepts, the order of its batches, and what it drops."""
+"""Tests which operations the request queue accepts, the order of its batches, and dropping connections."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_batches_keep_the_order_and_both_limits() -> None:
     assert [seal(queue).count, seal(queue).count, queue.seal(0)] == [3, 2, None]
 
 
-def test_an_operation_bigger_than_a_batch_goes_alone() -> None:
+def test_oversized_operation_gets_its_own_batch() -> None:
     queue = new_queue(max_bytes=40)
     reader_of(queue).feed(request(1, renew()) + request(2, acquire(metadata=b"m" * 100)) + request(3, renew()))
     assert [seal(queue).count for _ in range(3)] == [1, 1, 1]
@@ -71,14 +71,14 @@ def test_an_operation_bigger_than_a_batch_goes_alone() -> None:
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(7, 8), (7, 6), (7, 0), (0, 0), (0, 7)])
-def test_a_request_of_another_epoch_is_diverted_stale_requests_cannot_act(mine: int, theirs: int) -> None:
+def test_request_from_other_epoch_is_not_queued(mine: int, theirs: int) -> None:
     queue = RequestQueue(1, 10, 1000, 10)
     queue.epoch = mine
     assert reader_of(queue).feed(request(1, renew(), epoch=theirs)) == [payload(1, renew(), epoch=theirs)]
     assert queue.queued == 0
 
 
-def test_the_epoch_cannot_begin_over_requests_of_the_last_stale_requests_cannot_act() -> None:
+def test_epoch_cannot_change_with_stale_requests_queued() -> None:
     queue = new_queue()
     reader_of(queue).feed(request(1, renew()))
     queue.epoch = 0
@@ -90,14 +90,14 @@ def test_the_epoch_cannot_begin_over_requests_of_the_last_stale_requests_cannot_
     assert reader_of(queue).feed(request(2, renew(), epoch=EPOCH + 1)) == []
 
 
-def test_what_the_node_itself_queued_may_wait_for_the_epoch() -> None:
+def test_internal_operations_can_be_queued_before_epoch() -> None:
     queue = RequestQueue(1, 10, 1000, 10)
     queue.add(SLOW, 1)
     queue.epoch = EPOCH
     assert seal(queue).count == 1
 
 
-def test_an_acquire_of_a_waited_name_is_diverted_no_one_overtakes() -> None:
+def test_acquire_does_not_overtake_waiters() -> None:
     queue = new_queue()
     queue.waited.add(b"job")
     reader = reader_of(queue)
@@ -115,7 +115,7 @@ def test_an_acquire_of_a_waited_name_is_diverted_no_one_overtakes() -> None:
     assert reader.feed(request(9, acquire(b"job"))) == []
 
 
-def test_a_full_queue_turns_new_work_away_first_leases_are_not_lost_to_load() -> None:
+def test_full_queue_rejects_acquisitions_before_renewals() -> None:
     queue = new_queue(queue_max=3)
     reader = reader_of(queue)
     assert reader.feed(request(1, renew()) + request(2, acquire()) + request(3, acquire())) == []
@@ -138,7 +138,7 @@ def test_the_queues_bytes_are_bounded_too() -> None:
     reader = reader_of(queue)
     big = acquire(metadata=b"m" * 4000)
     diverted = reader.feed(b"".join(request(rid, big) for rid in range(1, 11)))
-    # 40 * 256 bytes hold three of them, and whoever comes while there is room is taken.
+    # The limit of 40 * 256 bytes admits three requests, because a request is accepted if any room is left.
     assert len(diverted) == 7
     assert reader.feed(request(11, renew())) == []
 
@@ -171,7 +171,7 @@ def test_drop_reaches_what_is_left_after_a_partial_seal() -> None:
     assert queue.queued == 0
 
 
-def test_a_dropped_connection_that_goes_on_is_known_again() -> None:
+def test_connection_can_queue_again_after_drop() -> None:
     queue = new_queue()
     reader = reader_of(queue, 1)
     reader.feed(request(1, renew()))
@@ -183,8 +183,8 @@ def test_a_dropped_connection_that_goes_on_is_known_again() -> None:
 
 
 @pytest.mark.timing
-def test_drops_cost_nothing_to_the_others() -> None:
-    """2,000 connections end at once while the queue is full. A scan for each would take minutes."""
+def test_drop_does_not_scan_queue() -> None:
+    """2,000 connections close together while the queue is full. Scanning it for each one would take minutes."""
     queue = new_queue(queue_max=200_000)
     for conn_id in range(2000):
         reader_of(queue, conn_id).feed(b"".join(request(rid, renew()) for rid in range(1, 101)))
@@ -211,7 +211,7 @@ def test_take_all_takes_everything_and_cannot_be_proposed() -> None:
     "operation",
     [b"", b"\x91", b"\x91\x0a\x00", b"\x0a", b"\x80", b"\x91\xc1", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"],
 )
-def test_the_slow_path_cannot_spoil_a_batch(operation: bytes) -> None:
+def test_add_rejects_malformed_operation(operation: bytes) -> None:
     queue = new_queue()
     with pytest.raises(ValueError, match="exactly one msgpack array"):
         queue.add(operation, 1)
@@ -220,7 +220,7 @@ def test_the_slow_path_cannot_spoil_a_batch(operation: bytes) -> None:
 
 @pytest.mark.parametrize("ticket", [0, -1])
 def test_tickets_are_positive(ticket: int) -> None:
-    with pytest.raises(ValueError, match="not positive"):
+    with pytest.raises(ValueError, match="must be positive"):
         new_queue().add(SLOW, ticket)
 
 
@@ -228,13 +228,13 @@ def test_tickets_are_positive(ticket: int) -> None:
     "arguments",
     [(0, 1, 1, 1), (256, 1, 1, 1), (1, 0, 1, 1), (1, 1, 0, 1), (1, 1, 1, 0), (1, 2**31, 1, 1), (1, 1, 1, 2**31)],
 )
-def test_limits_have_ranges(arguments: tuple[int, int, int, int]) -> None:
+def test_queue_limits_are_validated(arguments: tuple[int, int, int, int]) -> None:
     with pytest.raises(ValueError, match="max_ops"):
         RequestQueue(*arguments)
 
 
 def test_a_long_overload_keeps_order_and_loses_nothing() -> None:
-    """The queue moves through its memory many times without becoming empty."""
+    """The queue never becomes empty, so it has to move its contents within its buffer many times."""
     queue = new_queue(max_ops=64, queue_max=1000)
     reader = reader_of(queue)
     sent = 0

@@ -1,4 +1,4 @@
-"""A batch's replies, sorted by connection."""
+"""Tests routing a batch's replies to the connections that sent the requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OK = msgpack.packb([0])
 
 
 def sealed_for(to: list[int], rids: list[int] | None = None) -> Batch:
-    """A batch whose i-th operation came from connection ``to[i]``; 0 means ``add`` with ticket i + 1."""
+    """Return a batch whose i-th operation is from connection ``to[i]``, or from ``add`` with ticket i + 1 if 0."""
     queue = RequestQueue(1, 20_000, 1 << 24, 20_000)
     queue.epoch = EPOCH
     readers = {conn: FrameReader(queue, conn, FRAME_MAX_BYTES) for conn in set(to)}
@@ -53,7 +53,7 @@ def read_frames(data: bytes) -> list[list[object]]:
     ),
 )
 @settings(deadline=None)
-def test_every_answer_goes_once_to_who_asked(to: list[int], answers: list[list[object]]) -> None:
+def test_each_reply_is_routed_to_its_connection(to: list[int], answers: list[list[object]]) -> None:
     answers = answers[: len(to)]
     frames, slow = sealed_for(to).route(b"".join(msgpack.packb(a) for a in answers))
     expected = defaultdict(list)
@@ -81,7 +81,7 @@ def test_ten_thousand_answers_over_256_connections() -> None:
 
 
 @pytest.mark.slow
-def test_connections_that_meet_in_the_hash_table_are_kept_apart() -> None:
+def test_colliding_connection_ids_are_kept_apart() -> None:
     ids = [random.Random(seed).getrandbits(62) for seed in range(2000)]
     frames, _ = sealed_for(ids).route(b"".join(msgpack.packb([0, i]) for i in range(2000)))
     assert [(conn, read_frames(data)) for conn, data in frames] == [(ids[i], [[i + 1, [0, i]]]) for i in range(2000)]
@@ -104,7 +104,7 @@ NESTED = [
 
 
 @pytest.mark.parametrize("answer", NESTED, ids=["maps", "long", "ext", "deep"])
-def test_answers_of_any_shape_are_stepped_over_whole(answer: bytes) -> None:
+def test_nested_replies_are_routed_intact(answer: bytes) -> None:
     ((_, data),), slow = sealed_for([3, 0, 3]).route(answer * 3)
     assert data[4 + 2 : 4 + 2 + len(answer)] == answer
     assert slow == [(2, answer)]
@@ -124,14 +124,14 @@ def test_answers_of_any_shape_are_stepped_over_whole(answer: bytes) -> None:
         OK + b"\x91\xc6\xff\xff\xff\xff\x00",
     ],
 )
-def test_replies_that_do_not_fit_the_batch_are_an_error_of_ours(replies: bytes) -> None:
+def test_replies_not_matching_batch_raise_runtime_error(replies: bytes) -> None:
     with pytest.raises(RuntimeError):
         sealed_for([1, 2]).route(replies)
 
 
 @given(replies=st.binary(max_size=60))
 @settings(deadline=None)
-def test_no_replies_can_do_more_than_raise(replies: bytes) -> None:
+def test_arbitrary_replies_are_routed_or_raise(replies: bytes) -> None:
     sealed = sealed_for([1, 0, 2])
     try:
         frames, slow = sealed.route(replies)
@@ -142,17 +142,17 @@ def test_no_replies_can_do_more_than_raise(replies: bytes) -> None:
 
 
 @pytest.mark.parametrize("answer", [b"", b"\x00", b"\x91", b"\x91\x00\x00", b"\xc1"])
-def test_a_refusal_is_exactly_one_answer(answer: bytes) -> None:
+def test_refuse_requires_exactly_one_reply(answer: bytes) -> None:
     with pytest.raises(RuntimeError):
         sealed_for([1, 0]).refuse(answer)
 
 
-def test_a_refusal_reaches_everyone() -> None:
+def test_refuse_replies_to_every_request() -> None:
     frames, slow = sealed_for([1, 2, 0, 1]).refuse(b"\x91\x26")
     assert {conn: read_frames(data) for conn, data in frames} == {1: [[1, [38]], [4, [38]]], 2: [[2, [38]]]}
     assert slow == [(3, b"\x91\x26")]
 
 
-def test_routing_twice_gives_the_same() -> None:
+def test_routing_is_repeatable() -> None:
     sealed = sealed_for([1, 2, 0, 1])
     assert sealed.route(OK * 4) == sealed.route(OK * 4)
