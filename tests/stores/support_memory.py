@@ -50,6 +50,12 @@ def lose_writes(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]
     return lose_writes
 
 
+def epoch_began(coordinator: tenure.Coordinator) -> float:
+    """Return when the store's current epoch began, as far as this coordinator has recorded it."""
+    backend: Any = coordinator._backend
+    return float(backend.grace.root.began)
+
+
 def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
     lease = coordinator.acquire(name, **options)
     assert lease is not None

@@ -219,7 +219,7 @@ class Process:
         )
         for lease in (yield from self._acquire(spec)):
             self.world.probes.discard(names)
-            lease.give_back()
+            lease.mark_released()
             yield self.holding.release(lease, Outcome.COMPLETED)
 
     def program(self) -> Program:
@@ -272,7 +272,7 @@ class Process:
             world.liveness_violations.append(
                 f"at {world.now:.2f} a healthy holder lost {lease.shown!r}: {lease.reason}"
             )
-        lease.give_back()
+        lease.mark_released()
         if not world.calm and world.lossy and draw.random() < 0.15:
             # Abandon the lease without releasing it, as a crashed holder would.
             self.holding.held.remove(lease)

@@ -97,9 +97,7 @@ class World:
         return timer
 
     def run(self) -> list[str]:
-        """Run the simulation and return the safety violations. Liveness violations are left in
-        ``liveness_violations``.
-        """
+        """Run the simulation and return the safety violations. See also ``liveness_violations``."""
         draw = self.random
         far_s = draw.uniform(0.01, 0.04)
         for distance_s, programs in ((0.0, 2), (far_s, 1), (draw.choice((0.0, far_s)), 1)):
@@ -153,9 +151,7 @@ class World:
             self.lose_writes()
 
     def kill(self, process: Process) -> None:
-        """Replace a process with a new one, and sometimes let a witness notice. The operator's process is
-        never killed.
-        """
+        """Replace a process (except the operator's) with a new one, and sometimes let a witness notice."""
         if self.calm or process.dead or process is self._operator:
             return
         process.dead = True

@@ -19,12 +19,12 @@ from tenure.stores import Document, Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records
 from tenure.stores.rules.bodies import NameBody, StoredWaiter
-from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.documents import NUMBERS_PER_S, Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.stores.support_memory import coordinator as coordinator
-from tests.stores.support_memory import held, lose_next_response, real_swap, run
+from tests.stores.support_memory import epoch_began, held, lose_next_response, real_swap, run
 from tests.stores.support_memory import lose_writes as lose_writes
 from tests.stores.support_memory import url as url
 from tests.support import eventually
@@ -136,10 +136,10 @@ def test_new_epoch_is_recorded_on_first_response(url: str, lose_writes: Callable
         held(coordinator).release()
         lose_writes()
         coordinator.records.get("anything")
-        eventually(lambda: coordinator.history_began(2**53) > 0, 5.0, "the epoch is recorded")
+        eventually(lambda: epoch_began(coordinator) > 0, 5.0, "the epoch is recorded")
         record = coordinator.records.put("key", b"")
         with held(coordinator) as lease:
-            assert coordinator.history_began(record.version) == coordinator.history_began(lease.token)
+            assert min(record.version, lease.token) >= int(epoch_began(coordinator) * NUMBERS_PER_S)
 
 
 @pytest.mark.parametrize(

@@ -374,7 +374,7 @@ def test_fence_outside_a_transaction_is_refused(url: str) -> None:
         with (
             tenure.local() as local,
             held(local) as elsewhere,
-            pytest.raises(tenure.UsageError, match="does not work on local"),
+            pytest.raises(tenure.UsageError, match="is not supported on local"),
         ):
             fence(connection, elsewhere)
 

@@ -22,6 +22,7 @@ import tenure
 from tenure.fencing import fence
 from tenure.stores.providers import postgresql
 from tenure.stores.providers.postgresql.connection import PostgresConnection
+from tests.stores.support_memory import epoch_began
 from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres
 from tests.stores.support_servers import running
 from tests.support import eventually
@@ -142,8 +143,8 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         eventually(lambda: len(times) > before and ran.count("scheduled") > 1, 30.0, "the next time has run")
         submitted.submit("after")
         eventually(lambda: "after" in ran, 30.0, "the submitted run has run")
-        with held(coordinator) as lease:
-            assert crashing < coordinator.history_began(lease.token) < recovered
+        with held(coordinator):
+            assert crashing < epoch_began(coordinator) < recovered
         first_due = (recovered // 6 + 1) * 6
         eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first time after the crash has run")
         assert first_due in [due.timestamp() for due in times]

@@ -168,7 +168,7 @@ def test_subscribers_receive_only_record_messages(
 ) -> None:
     messages, _ = subscribe(coordinator)
     assert messages.get(timeout=10) == ""
-    assert coordinator._backend.hears_others()
+    assert coordinator._backend.receives_remote_messages()
     held(other)
     other.revoke("job", force=True)
     write(other, b"", message="theirs")
@@ -185,7 +185,7 @@ def test_own_messages_are_delivered_without_listener(url: str) -> None:
         (messages, end), (others, _) = subscribe(coordinator), subscribe(coordinator)
         write(coordinator, b"", message="first")
         assert messages.get(timeout=10) == "first"
-        assert not coordinator._backend.hears_others()
+        assert not coordinator._backend.receives_remote_messages()
         coordinator._backend.loop.post(end)
         write(coordinator, b"", message="second")
         eventually(lambda: others.qsize() == 2, 10.0, "the remaining subscriber has both messages")
@@ -201,14 +201,14 @@ def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: typ
     ):
         messages, _ = subscribe(listener)
         assert messages.get(timeout=30) == ""
-        assert listener._backend.hears_others()
+        assert listener._backend.receives_remote_messages()
         write(writer, b"", 0, message="ready:job/1")
         write(writer, None, message="cancelled", purge=True)
         assert [messages.get(timeout=30) for _ in range(2)] == ["ready:job/1", "cancelled"]
         assert list(listener.records.list()) == []
         server.stop()
         assert messages.get(timeout=30) == ""
-        assert not listener._backend.hears_others()
+        assert not listener._backend.receives_remote_messages()
         server.start()
         assert messages.get(timeout=30) == ""
-        assert listener._backend.hears_others()
+        assert listener._backend.receives_remote_messages()

@@ -194,7 +194,8 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
         examined = command("doctor", "--connect", own.url)
         assert examined.returncode == 1
         assert all(
-            words in examined.stdout for words in ("Eviction", "nothing is granted for another", "Records may go back")
+            words in examined.stdout
+            for words in ("Eviction", "grants no leases for another", "The store may lose writes")
         )
         own.execute("REPLICAOF", "127.0.0.1", server.port)
         with pytest.raises(tenure.Unavailable, match="replica"):

@@ -158,9 +158,6 @@ class StoreBackend(Backend):
 
         return self.task("connect", rule, timeout_s)
 
-    def history_began_ms(self, number: int) -> int:
-        return self.grace.began_ms(number)
-
     # Records.
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
@@ -192,15 +189,15 @@ class StoreBackend(Backend):
         loop.listen()
         return lambda: loop.subscribers.pop(subscription, None)
 
-    def ask_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
+    def call_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
         def rule(task: Task[T]) -> Rule[T]:
             answer: T = yield OutboxCall(call)
             return answer
 
         return self.task("outbox", rule, timeout_s)
 
-    def hears_others(self) -> bool:
-        return self.loop.hears_others()
+    def receives_remote_messages(self) -> bool:
+        return self.loop.receives_remote_messages()
 
     # Watches.
 

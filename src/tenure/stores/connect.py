@@ -12,7 +12,7 @@ from tenure.core.errors import Indeterminate
 from tenure.core.promises import Promises
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
-from tenure.core.runtime.processes import can_meet, own_mark
+from tenure.core.runtime.processes import can_monitor, own_mark
 from tenure.stores.backend import StoreBackend
 from tenure.stores.lookup import Target
 from tenure.stores.rules.bodies import RootBody
@@ -88,12 +88,11 @@ def remove(target: Target, timeout_s: float) -> None:
 
 
 def _set_up_marker(target: Target) -> bool:
-    """Set up the marker by which other local processes detect this process's death, and return whether that is
-    possible.
+    """Set up the marker that lets other local processes detect this one's death. Return False if unsupported.
 
     Child processes that are started afterwards inherit the marker.
     """
-    if not (target.provider.between_processes and can_meet()):
+    if not (target.provider.between_processes and can_monitor()):
         return False
     own_mark()
     return True
@@ -101,7 +100,7 @@ def _set_up_marker(target: Target) -> bool:
 
 def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:
     backend = StoreBackend(target, timeout_s, known, witness=_set_up_marker(target))
-    backend.end_when_forgotten()
+    backend.close_when_unreferenced()
     return backend
 
 

@@ -149,9 +149,7 @@ class StoreElection:
             self._claim.give_up()
 
     def _poll(self, pause_s: float) -> Task[tuple[Candidates, float]]:
-        """Sleep for ``pause_s``, then return the candidates and the seconds until the next poll (0 if the lease is
-        free).
-        """
+        """Sleep, then return the candidates and the seconds until the next poll (0 if the lease is free)."""
         rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
 
         def rule(task: Task[tuple[Candidates, float]]) -> Rule[tuple[Candidates, float]]:

@@ -13,7 +13,7 @@ from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseState, counted_from
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.core.runtime.waiters import look_for_closed_loops
+from tenure.core.runtime.waiters import reap_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
@@ -308,7 +308,7 @@ class Holding:
 
     def _start_listening(self) -> None:
         self._listen_scheduled = False
-        look_for_closed_loops()
+        reap_closed_loops()
         if self.held.leases:
             self.loop.listen()
 
@@ -325,7 +325,7 @@ class Holding:
 
     def _release_undelivered(self, leases: Grants) -> None:
         for lease in leases or ():
-            if lease.give_back() is not None:
+            if lease.mark_released() is not None:
                 self.loop.start(self.release(lease, Outcome.NOT_STARTED), None)
 
     # Renewing and releasing.
@@ -338,13 +338,11 @@ class Holding:
         lease.prolong(hold.deadline)
 
     def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:
-        """Run a rule that checks a lease, update the local state with the result, and return whether it is
-        still held.
-        """
-        if lease.given_back or lease.spent():
+        """Run a rule that checks a lease, update the local state, and return whether the lease is still held."""
+        if lease.released_by_holder or lease.can_forget():
             return False
         reason = yield from rule
-        if lease.given_back or lease.spent():
+        if lease.released_by_holder or lease.can_forget():
             return False
         if reason is not None:
             self.held.lose(lease, reason)
@@ -461,7 +459,7 @@ class Holding:
         )
 
         def ended(error: BaseException | None) -> None:
-            if error is None and write.message and not self.loop.hears_others():
+            if error is None and write.message and not self.loop.receives_remote_messages():
                 self.loop.publish(write.message)
             if not writing.end() and hold is not None and not self.loop.stopped:
                 cleanup = self.spawn(f"settle {writing.about}", lambda _: writing.invalidate(self.rules), float("inf"))

@@ -15,9 +15,7 @@ REFRESH_S: Final = 5.0
 
 
 class Monitor:
-    """Tracks the store's epoch and settings. It sends requests only while the process uses the store or reads
-    ``promises``.
-    """
+    """Tracks the store's epoch and settings. It sends no requests while the process is not using the store."""
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding

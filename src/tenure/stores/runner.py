@@ -108,7 +108,7 @@ class StoreLoop(CallLoop):
     def error(self) -> str:
         return self._error
 
-    def ensure_beat(self) -> None:
+    def schedule_catch_up(self) -> None:
         """Schedule the setup of timers for new leases. Call this on the I/O thread.
 
         The setup is delayed briefly because most leases are released before they need a timer.
@@ -148,8 +148,8 @@ class StoreLoop(CallLoop):
             self._listener = threading.Thread(target=self._listen, name="tenure-store-listener", daemon=True)
             self._listener.start()
 
-    def hears_others(self) -> bool:
-        """See ``Backend.hears_others``."""
+    def receives_remote_messages(self) -> bool:
+        """See ``Backend.receives_remote_messages``."""
         return self.listening and self.store.delivers_wake
 
     def publish(self, message: str) -> None:

@@ -155,9 +155,7 @@ class Task(Awaited, Generic[T]):
     # Methods used by the rule and the loop.
 
     def listen(self, key: str, waiter: str) -> None:
-        """Subscribe to notifications for ``waiter`` on ``key``. A notification ends the task's current or
-        next sleep.
-        """
+        """Make notifications for ``waiter`` on ``key`` interrupt this task's current or next sleep."""
         self._stop_listening()
         self._listens = (key, waiter)
         self._loop.waiting.setdefault(key, {})[waiter] = self.wake
@@ -362,9 +360,7 @@ class Task(Awaited, Generic[T]):
         return True
 
     def _check_turn(self) -> None:
-        """Overtake the task ahead if it has been stuck for too long, so that one hanging request does not block the
-        key.
-        """
+        """Overtake the task ahead if it is stuck, so that one hanging request does not block the key."""
         queue, now = self._turn, self._loop.clock()
         assert queue is not None
         if self._check_queued_edit(self._queued_edit()):

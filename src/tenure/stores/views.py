@@ -56,9 +56,7 @@ class Views:
         return body
 
     def _page(self, kind: type[B], prefix: str, cursor: object | None) -> Rule[tuple[dict[str, B], object | None]]:
-        """Return one page of documents, by lease name or record key. Unreadable documents are logged once
-        and skipped.
-        """
+        """Return one page of documents by name or key. Unreadable documents are logged once and skipped."""
         folder = NAMES if kind is NameBody else RECORDS
         found, cursor = yield from self._documents.scan(folder + prefix, cursor)
         bodies = {}
@@ -114,9 +112,7 @@ class Views:
         return [info for name in sorted(bodies) for info in self._infos(name, bodies[name])], None
 
     def records(self, prefix: str, cursor: Any) -> Rule[tuple[list[tuple[str, Record]], Any]]:
-        """Return one page of records. The cursor tracks the keys already listed, because a scan may return
-        a key twice.
-        """
+        """Return one page of records. The cursor tracks the listed keys, because a scan may repeat a key."""
         after, listed = cursor or (None, set[str]())
         bodies, after = yield from self._page(RecordBody, prefix, after)
         found = [(key, record) for key, body in bodies.items() if key not in listed and (record := record_in(body))]

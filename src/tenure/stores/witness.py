@@ -14,7 +14,7 @@ from typing import Final
 
 from tenure.core.errors import ProtocolError
 from tenure.core.runtime.call_loop import LoopListener
-from tenure.core.runtime.processes import Neighbours
+from tenure.core.runtime.processes import ProcessMonitor
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.holding import Holding
 from tenure.stores.rules.leases import LeaseRules
@@ -53,7 +53,7 @@ class StoreWitness(LoopListener):
         self._loop = loop = holding.loop
         self._id = loop.entropy(16)
         self._threads = ThreadPool("tenure-witness", 1)
-        self._neighbours: Neighbours | None = None
+        self._neighbours: ProcessMonitor | None = None
         holding.client, holding.on_first_use = self._id.hex(), self._register
         loop.post(self._start_monitoring)
 
@@ -86,7 +86,7 @@ class StoreWitness(LoopListener):
         if not self._loop.stopped:
             # A witness can only release leases in its own store, so processes are grouped by store and namespace.
             place = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
-            self._neighbours = Neighbours(self, f"tenure-{place}", self._died)
+            self._neighbours = ProcessMonitor(self, f"tenure-{place}", self._died)
 
     def _register(self) -> None:
         if self._neighbours is not None:

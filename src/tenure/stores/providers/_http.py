@@ -93,9 +93,7 @@ class HttpServers:
 def servers(
     hosts: str, port: int, tls: bool, authority: str | None, certificate: str | None, key: str | None
 ) -> HttpServers:
-    """Create a client for ``hosts``, a comma-separated list of ``HOST[:PORT]``. The last three arguments are file
-    paths.
-    """
+    """Create a client for a comma-separated list of ``HOST[:PORT]``. The last three arguments are file paths."""
     if not tls and (authority or certificate or key):
         raise UsageError("the URL specifies a certificate but does not enable TLS", "add +https to the URL scheme")
     addresses = [urllib3.util.parse_url(f"//{host}") for host in hosts.split(",")]

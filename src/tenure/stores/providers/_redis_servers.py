@@ -32,7 +32,7 @@ _NO_ANSWER: Final = (OSError, redis.RedisError)
 Address = tuple[str, int]
 
 
-class _Service(NamedTuple):
+class _SentinelService(NamedTuple):
     """A Sentinel's view of a service. ``replicas`` excludes those that are down."""
 
     primary: Address
@@ -111,7 +111,7 @@ class RedisServers:
                 f"cannot parse the Redis URL: {error}", "use only parameters that redis-py accepts"
             ) from None
         self.primary: Address | None = None
-        self._last_known: _Service | None = None
+        self._last_known: _SentinelService | None = None
 
     def connect(self, timeout: float) -> Any:
         """Open a connection to the primary. After a failure, the next call tries the next host of the URL."""
@@ -176,10 +176,8 @@ class RedisServers:
                 return service.config_epoch
         raise Unavailable(f"a failover of the service {self.service!r} is in progress")
 
-    def _views(self, deadline: float) -> Iterator[_Service]:
-        """Yield the view of each Sentinel that responds, and finally the last known view in case all of
-        them are down.
-        """
+    def _views(self, deadline: float) -> Iterator[_SentinelService]:
+        """Yield the view of each Sentinel that responds, then the last known view in case all are down."""
         seeds = self._seeds
         for seed in seeds:
             with contextlib.suppress(Unavailable, *_NO_ANSWER):
@@ -188,7 +186,7 @@ class RedisServers:
         if self._last_known is not None:
             yield self._last_known
 
-    def _query_sentinel(self, sentinel: Address, timeout: float) -> _Service:
+    def _query_sentinel(self, sentinel: Address, timeout: float) -> _SentinelService:
         name = self.service.encode()
         with self.visit(sentinel, timeout, db=0, username=None, password=self._sentinel_password) as connection:
             primary = execute(connection, timeout, b"SENTINEL", b"get-master-addr-by-name", name)
@@ -196,7 +194,7 @@ class RedisServers:
                 raise Unavailable(f"the Sentinel does not know the service {self.service!r}")
             about = _as_dict(execute(connection, timeout, b"SENTINEL", b"master", name))
             replicas = map(_as_dict, execute(connection, timeout, b"SENTINEL", b"replicas", name))
-        self._last_known = service = _Service(
+        self._last_known = service = _SentinelService(
             (primary[0].decode(), int(primary[1])),
             [(each[b"ip"].decode(), int(each[b"port"])) for each in replicas if b"s_down" not in each[b"flags"]],
             about[b"config-epoch"],
@@ -204,9 +202,7 @@ class RedisServers:
         return service
 
     def _was_promoted(self, replica: Address, replid: bytes, timeout: float) -> bool:
-        """Return whether ``replica`` has replaced the primary with this replication id, or False if it is
-        unreachable.
-        """
+        """Return whether ``replica`` is reachable and has replaced the primary with this replication id."""
         with contextlib.suppress(Unavailable, AuthenticationError, *_NO_ANSWER), self.visit(replica, timeout) as other:
             info = execute(other, timeout, b"INFO", b"replication")
             return b"role:master" in info and b"master_replid2:" + replid in info

@@ -25,9 +25,7 @@ class Parts(NamedTuple):
         return "Parts(…)"
 
     def tls(self, variant: str) -> bool:
-        """Return whether the scheme has the suffix ``+variant``. Other suffixes are errors, so a typo cannot disable
-        TLS.
-        """
+        """Return whether the scheme ends in ``+variant``. Other suffixes raise, so a typo cannot disable TLS."""
         if self.variant not in ("", variant):
             raise UsageError(f"unknown URL scheme suffix +{self.variant}", f"use +{variant} to enable TLS")
         return bool(self.variant)

@@ -60,9 +60,7 @@ class ConsulStore(Store):
         return f'key_prefix "{self._root}" {{\n  policy = "write"\n}}\n'
 
     def _key(self, key: str) -> str:
-        """Return the Consul key. Slashes are replaced because Consul would interpret ``//`` and ``..`` as
-        URL syntax.
-        """
+        """Return the Consul key, without slashes because Consul would treat ``//`` and ``..`` as URL syntax."""
         return self._prefix + key.replace("/", "~")
 
     def _request(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:

@@ -62,9 +62,7 @@ class DynamodbStore(Store):
         self._client: Any = None
 
     def _request(self, operation: str, *expected: str, **arguments: object) -> Any:
-        """Call a DynamoDB operation. An error whose code is in ``expected`` is returned as a response with an ``Error``
-        key.
-        """
+        """Call a DynamoDB operation. Errors listed in ``expected`` are returned instead of raised."""
         try:
             return getattr(self._client, operation)(TableName=self._table, **arguments)
         except (EndpointConnectionError, ConnectTimeoutError) as error:

@@ -65,9 +65,7 @@ def _left_s(until: float) -> float:
 
 
 def _seen(lease: Any, now: float | None) -> Seen:
-    """Convert a Lease object. The version includes the ``uid``, because an update without it would recreate a deleted
-    Lease.
-    """
+    """Convert a Lease object. The version includes ``uid``, so that an update cannot recreate a deleted Lease."""
     metadata = lease["metadata"]
     return Seen(
         metadata.get("annotations", {}).get("tenure/document", "").encode(),
@@ -147,9 +145,7 @@ class KubernetesStore(Store):
         return {"tenure/namespace": _slug(self.namespace), **({"tenure/kind": _slug(kind)} if slash else {})}
 
     def _request(self, method: str, path: str, body: object, timeout: float) -> Reply:
-        """Send a request. Return the response on success, on a conflict or if the Lease does not exist, and raise
-        otherwise.
-        """
+        """Send a request, and raise unless the response is a success, a conflict or a missing Lease."""
         assert self._server is not None
         # ``auth_settings`` also reloads the token if it has been rotated.
         headers = {each["key"]: each["value"] for each in self._configuration.auth_settings().values() if each["value"]}

@@ -102,9 +102,7 @@ class FormerHolder(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A candidate in a strategic election. ``id`` identifies the registration, and times come from the
-    store's clock.
-    """
+    """A candidate in a strategic election. ``id`` identifies the registration. Times use the store's clock."""
 
     id: str
     node: str

@@ -34,9 +34,7 @@ def find(body: NameBody, node: str) -> Candidate | None:
 def register(
     rules: LeaseRules, name: str, candidate: Description, ttl_s: float, registration: str, only_if_absent: bool
 ) -> Rule[bool]:
-    """Register or renew a candidate. Return False if ``only_if_absent`` is set and the node id is already
-    registered.
-    """
+    """Register or renew a candidate. Return False if ``only_if_absent`` is set and the node id is taken."""
     documents = rules.documents
     node, weight, rank, metadata = candidate
 
@@ -86,9 +84,7 @@ def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
 
 
 def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameBody]) -> Refusal | None:
-    """Reject a claim if the candidates have changed since the strategy ran, or if higher-ranked ones still
-    have time.
-    """
+    """Reject a claim if the candidates changed after the strategy ran, or a higher-ranked one may still claim."""
     body = draft.body
     if (body.revision, len(body.candidates)) != (seen.revision, len(seen)):
         return Refusal("held")

@@ -360,9 +360,7 @@ class Documents:
         return own_edit.result
 
     def _claim_edits(self, key: str, combiner: _Edit, room: int) -> list[_Edit]:
-        """Claim up to ``room`` waiting edits for this task's swap, including those claimed by a failed or
-        stuck task.
-        """
+        """Claim up to ``room`` waiting edits for this task's swap, including those of a failed or stuck task."""
         waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.combiner is not combiner)
         edits = list(itertools.islice(waiting, room))
         for each in edits:
@@ -422,9 +420,7 @@ class Documents:
             seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
-        """Send a swap and track it. If no response arrives, the rule is discarded and the swap stays in
-        ``_unanswered``.
-        """
+        """Send a swap, and keep it in ``_unanswered`` until a response arrives."""
         versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
         _remember(self._unanswered, swap.key, versions)
         versions.append(swap.version)

@@ -16,7 +16,7 @@ from tenure.core.backend import Loss
 from tenure.core.errors import UsageError
 from tenure.stores.rules import losses
 from tenure.stores.rules.bodies import Cause, RootBody
-from tenure.stores.rules.documents import NUMBERS_PER_S, ROOT, Changed, Documents, Draft, refused
+from tenure.stores.rules.documents import ROOT, Changed, Documents, Draft, refused
 from tenure.stores.rules.evidence import Evidence
 from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
 from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
@@ -61,10 +61,6 @@ class Grace:
     def trust_s(self, epoch: str) -> float:
         """Return how many seconds a holder may rely on an acknowledged write, given that the store could lose it."""
         return self.grace_s if epoch and self.grace_s else float("inf")
-
-    def began_ms(self, number: int) -> int:
-        """See ``Backend.history_began_ms``."""
-        return round(self.root.began * 1000) if number >= int(self.root.began * NUMBERS_PER_S) else 0
 
     def left(self) -> Rule[float]:
         """Return the seconds left in the grace period. If this is 0, leases can be granted in the epoch ``cleared``."""

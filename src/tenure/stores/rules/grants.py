@@ -155,9 +155,7 @@ class GrantRules:
         return Refusal("fenced", min((left_s for left_s in left.values() if left_s > 0), default=float("inf")))
 
     def _is_valid_grant(self, request: Acquisition, entry: StoredHolder, epoch: str) -> bool:
-        """Return whether a grant was confirmed in time, and in an epoch whose grace period this process has
-        seen end.
-        """
+        """Return whether a grant was confirmed in time, and was made after its epoch's grace period."""
         chosen_at, cleared = request.tokens.get(entry.token, (0.0, None))
         return cleared == epoch and self._documents.clock() - chosen_at < CONFIRM_S
 

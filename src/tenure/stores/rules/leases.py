@@ -96,9 +96,7 @@ class LeaseRules:
         self.names = Names(documents, fences)
 
     def deadline(self, done: Changed[NameBody, Any], end: float) -> float:
-        """Return the holder's deadline. It counts from before the swap was sent, so a slow response cannot
-        extend it.
-        """
+        """Return the holder's deadline, counted from before the request so that a slow response cannot extend it."""
         return local_deadline(done.began, int(min(end - done.began, self.grace.trust_s(done.epoch)) * 1000))
 
     def renew_every_s(self, spec: AcquireSpec, epoch: str) -> float:
@@ -282,9 +280,7 @@ class LeaseRules:
         keep: Stamp | None,
         abort_after: Stamp | None = None,
     ) -> None:
-        """Release a lease. ``keep`` is the remainder of its ``min_lease_time``. See ``Names.drop`` for
-        ``abort_after``.
-        """
+        """End a lease. ``keep`` is its remaining ``min_lease_time``. See ``Names.drop`` for ``abort_after``."""
         body = draft.body
         if keep is not None and not entry.revoked:
             self.names.end_but_keep_slot(body, entry, keep, abort_after)

@@ -155,9 +155,7 @@ class RecordWrite:
         self.end()
 
     def _applied_version(self, seen: Seen, body: RecordBody) -> int:
-        """If an earlier swap was applied but its response was lost, return the version that it wrote. Otherwise return
-        0.
-        """
+        """Return the version that an earlier swap wrote if it was applied without a response, or else 0."""
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
         recent, before = body.recent, self.sent_on[1]
@@ -173,9 +171,7 @@ class RecordWrite:
         )
 
     def _assumed(self, documents: Documents) -> Cached | None:
-        """Return the presumed state of the record, so that a write without a lease can attempt its swap
-        without a read.
-        """
+        """Return the presumed state of the record, so that a write without a lease can skip the initial read."""
         cached = documents.records.take(RECORDS + self.key)
         if self.sent_on is not None or documents.reading_age() > READING_S:
             return None

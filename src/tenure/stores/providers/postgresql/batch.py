@@ -35,9 +35,7 @@ class Batch:
         self.durable = [each for each in requests if isinstance(each, Swap) and each.new and each.new.durable]
 
     def decode(self, reply: bytes) -> tuple[list[Answer], str]:
-        """Return the results in the original order of the requests, and the session's
-        ``synchronous_commit`` setting.
-        """
+        """Return the results in request order, and the session's ``synchronous_commit`` setting."""
         header, *records = reply.split(_RECORD)
         epoch, now, synchronous_commit = header.decode().split(_FIELD.decode())
         by_index = dict(zip(self._order, records, strict=True))

@@ -36,9 +36,7 @@ class Unconfirmed:
         self._by_key: dict[str, set[UnconfirmedWrite]] = {}
 
     def add(self, swaps: Iterable[Swap]) -> list[UnconfirmedWrite]:
-        """Register swaps before they are sent, because another thread may read their keys before the
-        response arrives.
-        """
+        """Register swaps before sending them, because another thread may read their keys in the meantime."""
         writes = [UnconfirmedWrite(swap.key, swap.version, time.monotonic()) for swap in swaps]
         with self._lock:
             for write in writes:
